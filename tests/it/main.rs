@@ -25,6 +25,7 @@
 //! | `openapi` | Conformance of the HTTP API to its `OpenAPI` description |
 //! | `import_export` | Import and export of real data |
 //! | `backup`, `backup_restore` | Creating and restoring backups |
+//! | `backup_versions` | Backups, restores and losses of versioned buckets |
 //! | `backup_repository` | Verifying and pruning backups, and corrupt repositories |
 //! | `release_artifacts` | The output of `make release` |
 //! | `backup_unknown` | Internal data that a backup cannot classify |
@@ -111,6 +112,7 @@ mod backup_restore;
 mod backup_schedule;
 mod backup_status;
 mod backup_unknown;
+mod backup_versions;
 mod bad_peers;
 mod bad_requests;
 mod batch;

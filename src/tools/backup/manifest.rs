@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Sum;
 use std::ops::AddAssign;
 
-use quorate_model::objects::{BucketConfig, BucketName, object_at};
+use quorate_model::objects::{BucketConfig, BucketName, Versioning, object_at};
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{ConflictPolicy, Strictness, TableOwner, WallTime};
 use quorate_protocol::wire::BackupQuality;
@@ -20,8 +20,9 @@ use crate::verify::invalid_manifest;
 
 /// The format of new manifests, and the highest that this version reads. Format 2 added DynamoDB tables and ordered
 /// tables. Format 3 added snapshots, missing items, the quorums of tables and further cluster settings. Format 4 added
-/// public access blocks and the tags of lifecycle rules, which an older reader must not ignore.
-pub(crate) const MANIFEST_FORMAT: u64 = 4;
+/// public access blocks and the tags of lifecycle rules, which an older reader must not ignore. Format 5 added object
+/// versions.
+pub(crate) const MANIFEST_FORMAT: u64 = 5;
 
 /// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
 /// must not make the manifest exceed the size of a file.
@@ -151,9 +152,11 @@ impl TableSummary {
     }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct BucketSummary {
     pub(crate) created: WallTime,
+    #[serde(default)]
+    pub(crate) versioning: Versioning,
     /// `None` if the bucket has the default configuration.
     pub(crate) config: Option<BucketConfig>,
     pub(crate) counts: ItemCounts,
@@ -162,7 +165,7 @@ pub(crate) struct BucketSummary {
 /// The number and size of a group of items or objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ItemCounts {
-    /// The number of objects, or of items that have a value.
+    /// The number of objects, or of items that have a value. Each version and marker counts as an object.
     pub items: u64,
     /// The number of values, which exceeds `items` if there are siblings.
     pub values: u64,
@@ -235,7 +238,7 @@ impl BackupManifest {
     }
 
     fn bucket(&mut self, name: &BucketName) -> &mut BucketSummary {
-        let unknown = BucketSummary { created: self.started, config: None, counts: ItemCounts::default() };
+        let unknown = BucketSummary { created: self.started, ..BucketSummary::default() };
         self.buckets.entry(name.to_string()).or_insert(unknown)
     }
 
@@ -351,7 +354,7 @@ mod tests {
     fn bucket(number: usize, config_bytes: Option<usize>) -> (BucketName, BucketSummary) {
         let rule = |bytes| CorsRule { origins: vec!["o".repeat(bytes)], ..CorsRule::default() };
         let config = config_bytes.map(|bytes| BucketConfig { cors: vec![rule(bytes)], ..BucketConfig::default() });
-        let summary = BucketSummary { created: WallTime::default(), config, counts: ItemCounts::default() };
+        let summary = BucketSummary { config, ..BucketSummary::default() };
         (BucketName::new(&format!("bucket-{number}")).unwrap(), summary)
     }
 

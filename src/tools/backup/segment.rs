@@ -9,11 +9,14 @@
 //!
 //! Files never change. When an item changes or is deleted, the next backup sets its bit, as with the deletion vectors
 //! of Lucene and Delta Lake. Each item thus has one current entry, and segments can be restored in any order.
+//!
+//! A versioned object has several entries with the same address, which differ in their [`EntryRole`].
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, Bytes};
-use quorate_model::objects::{ObjectLabels, ObjectSnapshot, object_at};
+use quorate_model::objects::{ObjectLabels, ObjectSnapshot, VersionId, object_at};
 use quorate_protocol::types::{Address, Hlc, WallTime};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -110,20 +113,84 @@ impl<T: DeserializeOwned> Iterator for Entries<'_, T> {
     }
 }
 
-/// The description of one item or object, which is all that the next backup reads about it.
+/// The description of one item, object or version, which is all that the next backup reads about it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredIndexEntry", into = "StoredIndexEntry")]
 pub(crate) struct IndexEntry {
     /// The address of the item, or of the object's manifest.
-    #[serde(with = "address_parts")]
     pub(crate) address: Address,
+    pub(crate) role: EntryRole,
     /// The hash that the owners agreed on before the item was read, or a hash of its siblings if it has several. `None`
-    /// makes the next backup upload it again.
+    /// makes the next backup upload it again. A noncurrent version has a hash of its own record.
     pub(crate) hash: Option<[u8; 8]>,
-    /// The number of values. It is 1 for an object, and 0 for a deleted linearizable item.
+    /// The number of values. It is 1 for an object, a version or a marker, and 0 for a deleted linearizable item.
     pub(crate) values: u64,
     /// The size of the values or of the object in bytes.
     pub(crate) size: u64,
     pub(crate) blobs: Option<Blobs>,
+}
+
+/// The part of an item or object that an entry holds. The entries of one address are sorted by it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum EntryRole {
+    /// An item, or an object that has had no versioned write.
+    Whole,
+    /// The current version or marker.
+    Current(VersionId),
+    /// An older version or marker.
+    Noncurrent(Reverse<VersionId>),
+    /// The proof that the head with this entry's hash has this many versions. It is absent if any was unreadable.
+    End { versions: u64 },
+}
+
+impl EntryRole {
+    /// Returns the ID of the entry's version, which is `null` for an unversioned object.
+    pub(crate) const fn version(self) -> VersionId {
+        match self {
+            Self::Current(id) | Self::Noncurrent(Reverse(id)) => id,
+            Self::Whole | Self::End { .. } => VersionId::NULL,
+        }
+    }
+}
+
+/// The stored form of an [`IndexEntry`].
+#[derive(Serialize, Deserialize)]
+struct StoredIndexEntry {
+    #[serde(with = "address_parts")]
+    address: Address,
+    hash: Option<[u8; 8]>,
+    values: u64,
+    size: u64,
+    content: StoredContent,
+}
+
+/// The first two variants have the encoding of an `Option<Blobs>`, which formats 1 to 4 have in this place.
+#[derive(Serialize, Deserialize)]
+enum StoredContent {
+    Inline,
+    Blobs(Blobs),
+    Versioned(EntryRole, Option<Blobs>),
+}
+
+impl From<IndexEntry> for StoredIndexEntry {
+    fn from(IndexEntry { address, role, hash, values, size, blobs }: IndexEntry) -> Self {
+        let content = match role {
+            EntryRole::Whole => blobs.map_or(StoredContent::Inline, StoredContent::Blobs),
+            role => StoredContent::Versioned(role, blobs),
+        };
+        Self { address, hash, values, size, content }
+    }
+}
+
+impl From<StoredIndexEntry> for IndexEntry {
+    fn from(StoredIndexEntry { address, hash, values, size, content }: StoredIndexEntry) -> Self {
+        let (role, blobs) = match content {
+            StoredContent::Inline => (EntryRole::Whole, None),
+            StoredContent::Blobs(blobs) => (EntryRole::Whole, Some(blobs)),
+            StoredContent::Versioned(role, blobs) => (role, blobs),
+        };
+        Self { address, role, hash, values, size, blobs }
+    }
 }
 
 /// The files that hold the bytes of a large object.
@@ -138,7 +205,8 @@ impl IndexEntry {
     /// Checks that this entry of `backup` is an application's item, a DynamoDB item or an object.
     pub(crate) fn require_supported(&self, backup: BackupId) -> Result<()> {
         let table = self.address.table();
-        if table.is_model_table() && table.dynamodb_id().is_none() && object_at(&self.address).is_none() {
+        let must_be_object = self.role != EntryRole::Whole || table.is_model_table() && table.dynamodb_id().is_none();
+        if must_be_object && object_at(&self.address).is_none() {
             return Err(BackupError::UnsupportedTable { backup, table: table.as_str().to_owned() });
         }
         Ok(())
@@ -169,8 +237,12 @@ pub(crate) enum EntryData {
     Siblings(Vec<StoredValue>),
     /// A linearizable item. The revision of a deleted item matters too, because it may have been a fencing token.
     Register { revision: u64, value: Option<StoredValue> },
-    /// An object. `inline` is empty if its bytes are in blobs.
+    /// An object or a version. `inline` is empty if its bytes are in blobs.
     Object { properties: ObjectProperties, inline: Bytes },
+    /// A delete marker.
+    Marker { write_time: Hlc },
+    /// The content of an [`EntryRole::End`].
+    Empty,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -172,7 +172,7 @@ def check_deletes_and_bad_input():
     entries = [{"Key": "k", "VersionId": id} for id in [second, first]]
     *removed, added = s3.delete_objects(Bucket="deletes", Delete={"Objects": [*entries, {"Key": "absent"}]})["Deleted"]
     assert removed == entries and added["DeleteMarker"] and "VersionId" not in added
-    fail(409, "BucketNotEmpty", s3.delete_bucket, Bucket="deletes")
+    assert "markers" in fail(409, "BucketNotEmpty", s3.delete_bucket, Bucket="deletes")["message"]
     entry = {"Key": "absent", "VersionId": added["DeleteMarkerVersionId"]}
     assert s3.delete_objects(Bucket="deletes", Delete={"Objects": [entry]})["Deleted"] == [added | entry]
     s3.delete_bucket(Bucket="deletes")

@@ -8,7 +8,10 @@ use super::S3Cluster;
 use crate::clock_skew::{clock_shim, set_clock};
 use crate::formats::admin;
 use crate::objects::count_chunks;
+use crate::support::backup::{Repository, Site};
 use crate::support::cluster::{ClusterOptions, runtime};
+use crate::support::command::shell;
+use crate::support::s3::S3Client;
 use crate::{wait_for, wait_for_slowly};
 
 const HOUR: i64 = 3_600;
@@ -22,6 +25,33 @@ fn boto3_reads_lists_and_deletes_versions_as_its_grant_allows() {
     s3.run_script_with(&format!("WRITER_KEY={} WRITER_SECRET={}", key["access_key"], key["secret_key"]), "versions.py");
     s3.cluster.nodes[0].wait_for_log(r#""bucket.configure","target":"grants versioning=on","outcome":"ok""#);
     s3.cluster.nodes[0].wait_for_log("k*=noncurrent:0d,keep:2");
+}
+
+#[test]
+#[ignore = "system"]
+fn rclone_reads_a_tree_from_before_a_bad_sync_in_a_restored_backup() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let run = |site: &Site, line: &str| {
+        let S3Client { http, key_id, secret } = &site.s3;
+        let remote = format!(
+            "unset AWS_CA_BUNDLE; export RCLONE_CONFIG_Q_TYPE=s3 RCLONE_CONFIG_Q_PROVIDER=Other \
+             RCLONE_S3_ENDPOINT=http://{} RCLONE_S3_ACCESS_KEY_ID={key_id} RCLONE_S3_SECRET_ACCESS_KEY={secret}",
+            http.address
+        );
+        shell(&format!("set -e; {remote}; {line}"), dir.path()).expect_code(0);
+    };
+    let source = Site::small();
+    source.s3.create_versioned("docs");
+    run(&source, "mkdir -p good/notes; seq 100000 >good/plan; seq 3 >good/notes/today; rclone sync good q:docs");
+    // The times in a listing are whole seconds.
+    run(&source, "sleep 1; date -u +%FT%TZ >before; sleep 1");
+    run(&source, "mkdir bad; seq 5 | tee bad/plan >bad/stray; rclone sync bad q:docs");
+    let repository = Repository::local();
+    source.create(&repository);
+    let restored = Site::small();
+    restored.restore(&repository, "latest");
+    run(&restored, "rclone copy --s3-version-at $(cat before) q:docs earlier; diff -r good earlier");
+    run(&restored, "rclone copy q:docs current; diff -r bad current");
 }
 
 /// Restarts all nodes with clocks that are `ahead` seconds ahead.

@@ -17,7 +17,7 @@ use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::response::Response;
 use quorate_frontend::audit::{AuditOutcome, PendingActions};
-use quorate_model::objects::{BucketAcl, BucketConfig, ObjectError};
+use quorate_model::objects::{BucketAcl, BucketConfig, ObjectError, Versioning};
 use quorate_protocol::wire::Failure;
 
 pub(crate) use self::cache::BucketConfigCache;
@@ -83,7 +83,15 @@ pub(super) async fn head(request: &S3Request) -> S3Result<Response> {
 
 pub(super) async fn delete(request: &S3Request) -> S3Result<Response> {
     let action = request.caller.start_action("bucket.delete", request.bucket().as_str());
-    audited(action, request.objects().delete_bucket(request.bucket()).await).map_err(to_s3_error)?;
+    let deleted = audited(action, request.objects().delete_bucket(request.bucket()).await);
+    // A listing of such a bucket can be empty, so the usual message would mislead.
+    if let Err(error @ ObjectError::BucketNotEmpty(_)) = &deleted
+        && matches!(versioning::read(request).await, Ok(Versioning::Enabled))
+    {
+        let details: [(_, &dyn Display); 1] = [("BucketName", request.bucket())];
+        return Err(error_xml::error(S3ErrorCode::BucketNotEmpty, &error.to_string(), &details));
+    }
+    deleted.map_err(to_s3_error)?;
     request.shared.bucket_configs.invalidate(request.bucket());
     Ok(response::empty(StatusCode::NO_CONTENT))
 }

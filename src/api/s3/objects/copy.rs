@@ -9,13 +9,13 @@ use quorate_model::objects::{
 
 use super::conditions::check_copy_source;
 use super::labels::set_storage_class;
-use super::versions::{parse_version, set_version, to_version_error};
+use super::versions::{parse_version, set_version};
 use super::{body_stream, parse_labels, parse_tags, write_condition};
 use crate::address::{bucket_name, object_name};
 use crate::buckets::{acl, versioning};
 use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
 use crate::encryption;
-use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
+use crate::error::{S3Result, invalid_argument, no_such_key, s3_error, to_s3_error};
 use crate::query::percent_decode;
 use crate::request::{S3Request, header_text};
 use crate::response::set_header;
@@ -56,7 +56,8 @@ pub(crate) async fn open_copy_source(request: &S3Request) -> S3Result<Object<Nod
         Err(ObjectError::DeleteMarker { id, .. }) if source.version.is_some() => {
             return Err(s3_error!(InvalidRequest, "cannot copy the version {id}, because it is a delete marker"));
         }
-        opened => opened.map_err(|error| to_version_error(error, &source.key, None))?,
+        Err(ObjectError::DeleteMarker { .. }) => return Err(no_such_key(&source.key)),
+        opened => opened.map_err(to_s3_error)?,
     };
     check_copy_source(&request.headers, object.info())?;
     Ok(object)

@@ -38,7 +38,7 @@ pub(crate) async fn head(request: &S3Request) -> S3Result<Response> {
 pub(crate) async fn open(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
     let version = requested_version(request)?;
     let opened = request.objects().open_version((request.bucket(), request.key()), version).await;
-    opened.map_err(|error| to_version_error(error, request.key(), version))
+    opened.map_err(|error| to_version_error(request, error))
 }
 
 /// Returns the status and headers of a read, with the selected byte range in place of the body. The response to a

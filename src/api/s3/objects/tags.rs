@@ -48,7 +48,7 @@ async fn set_tags(request: &S3Request, tags: BTreeMap<String, String>, status: S
         Box::pin(authorize_version(request, version)).await?;
     }
     let tagged = request.objects().set_tags((request.bucket(), request.key()), version, tags).await;
-    let tagged = tagged.map_err(|error| to_version_error(error, request.key(), version))?;
+    let tagged = tagged.map_err(|error| to_version_error(request, error))?;
     let mut response = response::empty(status);
     set_version(response.headers_mut(), tagged.or(version));
     Ok(response)

@@ -2,7 +2,7 @@
 
 use axum::http::HeaderMap;
 use axum::http::header::{ALLOW, LAST_MODIFIED};
-use quorate_model::objects::{ObjectError, ObjectName, VersionId};
+use quorate_model::objects::{ObjectError, VersionId};
 use quorate_protocol::wire::Failure;
 
 use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, no_such_key, to_s3_error};
@@ -34,21 +34,19 @@ pub(super) fn set_marker(headers: &mut HeaderMap, marker: VersionId) {
     set_version(headers, Some(marker));
 }
 
-/// Like [`to_s3_error`], for a request to the version `requested` of the object `name`, or else to its current one.
-pub(super) fn to_version_error(
-    error: ObjectError<Failure>,
-    name: &ObjectName,
-    requested: Option<VersionId>,
-) -> S3Error {
+/// Like [`to_s3_error`], for an operation on the version that `request` selects.
+pub(super) fn to_version_error(request: &S3Request, error: ObjectError<Failure>) -> S3Error {
     let ObjectError::DeleteMarker { id, modified } = error else { return to_s3_error(error) };
     let mut headers = HeaderMap::new();
     set_marker(&mut headers, id);
-    if requested.is_none() {
-        return S3Error { headers: Some(headers.into()), ..no_such_key(name) };
+    if request.query.get("versionId").is_none() {
+        return S3Error { headers: Some(headers.into()), ..no_such_key(request.key()) };
     }
     set_header(&mut headers, ALLOW, "DELETE");
     set_header(&mut headers, LAST_MODIFIED, httpdate::fmt_http_date(to_system_time(modified)));
     let text = "The specified method is not allowed against this resource.";
-    let error = error_xml::error(S3ErrorCode::MethodNotAllowed, text, &[("ResourceType", &"DeleteMarker")]);
+    let method = &request.operation.method;
+    let error =
+        error_xml::error(S3ErrorCode::MethodNotAllowed, text, &[("Method", method), ("ResourceType", &"DeleteMarker")]);
     S3Error { headers: Some(headers.into()), ..error }
 }

@@ -408,6 +408,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 return Err(ObjectError::NoSuchUpload);
             }
             if let Some(id) = commit.kept_id() {
+                self.check_position(commit, &found, &head, id).await?;
                 self.release_restored(commit, &head, id).await?;
             } else {
                 self.check_not_deleted(commit, &found, &head).await?;
@@ -429,6 +430,24 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
         }
         Err(ObjectError::Contended)
+    }
+
+    /// Fails if the restored version `id` would become the current one, and the condition does not allow that.
+    async fn check_position(
+        &self,
+        commit: &Commit<'_>,
+        found: &GetReply,
+        head: &Head,
+        id: VersionId,
+    ) -> Result<(), StoreError<I>> {
+        match commit.condition {
+            _ if Some(id) <= head.current_id() => Ok(()),
+            ObjectCondition::None | ObjectCondition::Absent => Ok(()),
+            ObjectCondition::AbsentSince(_) if head.manifest().is_none() => {
+                self.check_not_deleted(commit, found, head).await
+            }
+            condition => Err(ObjectError::ConditionFailed(condition.clone())),
+        }
     }
 
     /// Checks that a restore may write the version `id`, and releases the chunks of the one that it replaces.

@@ -103,7 +103,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Without `id`, a versioned object gains a current version, which has the present time unless it is the first.
     /// With `id`, the object becomes versioned, and the version takes its place among the others, so versions can be
     /// restored in any order. An existing version with that ID is replaced if `condition` is `None`, and otherwise
-    /// fails the condition.
+    /// fails the condition. With `Present`, the version cannot become the current one. With `AbsentSince`, it can only
+    /// if that condition holds for the object.
     pub async fn restore_object(
         &self,
         (bucket, name): (&BucketName, &ObjectName),

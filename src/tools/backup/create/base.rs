@@ -13,7 +13,7 @@ use quorate_client::{ScanOrder, ScanPosition};
 use crate::error::{Defects, Result};
 use crate::memory::MemoryBudget;
 use crate::repository::{BackupId, FileRef, Inventory};
-use crate::segment::{BLOB_BYTES, Entries, IndexEntry, Segment};
+use crate::segment::{BLOB_BYTES, Entries, EntryRole, IndexEntry, Segment};
 
 /// The number of sorted runs at which the smaller half is rewritten. It bounds the memory of the merge.
 const RUNS_MAX: usize = 30;
@@ -36,8 +36,8 @@ pub(super) struct BaseCursor<'a> {
     backup: BackupId,
     segments: Vec<Segment>,
     runs: Vec<RunCursor<'a>>,
-    /// The next entry of each run, by position and run.
-    heads: BTreeMap<(ScanPosition, usize), BaseEntry>,
+    /// The next entry of each run, by position, role and run.
+    heads: BTreeMap<(ScanPosition, EntryRole, usize), BaseEntry>,
     pub(super) defects: Defects,
     /// Whether any entry has become obsolete.
     pub(super) is_changed: bool,
@@ -98,7 +98,7 @@ impl<'a> BaseCursor<'a> {
     pub(super) async fn next(&mut self, limit: Option<&ScanPosition>) -> Result<Option<BaseEntry>> {
         let first = self.heads.first_entry().filter(|first| limit.is_none_or(|limit| first.key().0 <= *limit));
         let Some(first) = first else { return Ok(None) };
-        let ((_, run), entry) = first.remove_entry();
+        let ((_, _, run), entry) = first.remove_entry();
         self.advance(run).await?;
         Ok(Some(entry))
     }
@@ -130,7 +130,10 @@ impl<'a> BaseCursor<'a> {
                 entry.blobs.take_if(|_| !has_all_blobs);
                 let position = self.order.position(&entry.address);
                 let is_reusable = is_reusable && has_all_blobs;
-                self.heads.insert((position, run), BaseEntry { entry, is_reusable, segment, ordinal, inline_bytes });
+                self.heads.insert(
+                    (position, entry.role, run),
+                    BaseEntry { entry, is_reusable, segment, ordinal, inline_bytes },
+                );
                 return Ok(());
             }
             let Some(segment) = self.runs[run].unread.next() else { return Ok(()) };
@@ -194,7 +197,14 @@ mod tests {
             let keys = if round == 0 { (0..100).collect() } else { vec![round, 100 + round, 200 + round, 300 + round] };
             let entry = |key: u64| {
                 let address = Address::new("t".into(), format!("{key:03}").into(), "".into()).unwrap();
-                let entry = IndexEntry { address, hash: Some(round.to_be_bytes()), values: 1, size: 9, blobs: None };
+                let entry = IndexEntry {
+                    address,
+                    role: EntryRole::Whole,
+                    hash: Some(round.to_be_bytes()),
+                    values: 1,
+                    size: 9,
+                    blobs: None,
+                };
                 (order.position(&entry.address), entry)
             };
             let mut new: BTreeMap<_, _> = keys.into_iter().map(entry).collect();

@@ -1,33 +1,29 @@
 //! Reads new and changed items and objects from the cluster.
 
+use std::collections::VecDeque;
 use std::hash::Hash as _;
-use std::pin::pin;
 
-use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::{Address, ClientItemStore, Value, Versions};
+use quorate_client::{Address, Value, Versions};
 use quorate_dynamodb::CommittedTransactions;
-use quorate_model::objects::{BucketName, Object, ObjectError, ObjectName, object_at};
+use quorate_model::objects::object_at;
 use quorate_protocol::types::TableOwner;
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, PIN_READ_KEYS_MAX};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::base::BaseEntry;
+use super::object::{History, ObjectFetcher};
 use super::source::Source;
 use super::writer::Uploader;
 use crate::cluster::REQUEST_CONCURRENCY;
 use crate::error::{BackupError, Result};
-use crate::repository::{FileKind, FileRef};
-use crate::segment::{BLOB_BYTES, Blobs, EntryData, INLINE_OBJECT_BYTES_MAX, IndexEntry, StoredValue};
+use crate::segment::{EntryData, EntryRole, INLINE_OBJECT_BYTES_MAX, IndexEntry, StoredValue};
 
 /// The maximum number of items per range read.
 const RANGE_ITEMS_MAX: usize = 250;
 /// The number of concurrent reads of the items that a batch has not returned.
-const SINGLE_READS_MAX: usize = 8;
-/// The number of versions of an object that a backup tries to copy. An attempt fails only if the object is replaced
-/// and the copy stalls for so long that its chunks are collected.
-const OBJECT_ATTEMPTS_MAX: usize = 10;
+pub(super) const SINGLE_READS_MAX: usize = 8;
 /// The approximate memory that an entry needs in addition to its keys and values.
 const ENTRY_OVERHEAD_BYTES: u64 = 512;
 
@@ -41,14 +37,38 @@ pub(super) struct PendingEntry {
     /// Whether the table shows only the latest of several values.
     pub(super) is_lww: bool,
     pub(super) record_bytes: u64,
-    /// The entry that the base had for this address.
+    /// The entry that the base had for the item, the object or its current version.
     pub(super) previous: Option<BaseEntry>,
+    /// The next entries that the base had for this address, up to a limit.
+    pub(super) older: VecDeque<BaseEntry>,
     /// Whether no unchanged item lies between the previous pending entry and this one.
     pub(super) is_adjacent: bool,
 }
 
 /// The new entry of an item or object, or `None` if it was deleted after the scan.
-type FetchedEntry = Option<(IndexEntry, EntryData)>;
+pub(super) type FetchedEntry = Option<(IndexEntry, EntryData)>;
+
+/// The result of reading a pending entry.
+pub(super) struct FetchedItem {
+    /// The entry of the item, the object or its current version. The error is that of an unreadable one.
+    pub(super) entry: Result<FetchedEntry>,
+    /// The other versions, if this is a versioned object.
+    pub(super) history: Option<Box<History>>,
+}
+
+impl From<Result<FetchedEntry>> for FetchedItem {
+    fn from(entry: Result<FetchedEntry>) -> Self {
+        Self { entry, history: None }
+    }
+}
+
+/// Separates the error of an unreadable item, which becomes the inner one, from those that end the backup.
+pub(super) fn split_unreadable<T>(result: Result<T>) -> Result<Result<T>> {
+    match result {
+        Err(BackupError::Unreadable(error)) => Ok(Err(*error)),
+        result => result.map(Ok),
+    }
+}
 
 impl PendingEntry {
     fn is_object(&self) -> bool {
@@ -58,7 +78,8 @@ impl PendingEntry {
     /// Estimates the memory that the entry needs once it has been read.
     pub(super) fn memory_bytes(&self) -> u64 {
         let keys = (self.address.key().len() + self.address.sort().len()) as u64;
-        ENTRY_OVERHEAD_BYTES + keys + if self.is_object() { INLINE_OBJECT_BYTES_MAX } else { self.record_bytes }
+        let entries = (ENTRY_OVERHEAD_BYTES + keys) * (1 + self.older.len() as u64);
+        entries + if self.is_object() { INLINE_OBJECT_BYTES_MAX } else { self.record_bytes }
     }
 
     fn shares_range_with(&self, next: &Self) -> bool {
@@ -90,7 +111,8 @@ impl PendingEntry {
             None if count == 0 => return None,
             None => EntryData::Siblings(values.collect()),
         };
-        Some((IndexEntry { address: self.address.clone(), hash, values: count, size, blobs: None }, data))
+        let address = self.address.clone();
+        Some((IndexEntry { address, role: EntryRole::Whole, hash, values: count, size, blobs: None }, data))
     }
 }
 
@@ -110,8 +132,8 @@ pub(super) struct Fetcher<'a> {
 }
 
 impl Fetcher<'_> {
-    /// Returns one result for each of `pending`, in the same order. The inner error is that of an unreadable item.
-    pub(super) async fn fetch(&self, pending: &[PendingEntry]) -> Result<Vec<Result<FetchedEntry>>> {
+    /// Returns one result for each of `pending`, in the same order.
+    pub(super) async fn fetch(&self, pending: &[PendingEntry]) -> Result<Vec<FetchedItem>> {
         let batches: Vec<_> = match self.source.snapshot {
             // Objects stay apart, so that several are copied at a time.
             Some(_) => pending
@@ -125,7 +147,7 @@ impl Fetcher<'_> {
         stream::iter(batches).map(|batch| self.fetch_batch(batch)).buffered(REQUEST_CONCURRENCY).try_concat().await
     }
 
-    async fn fetch_batch(&self, batch: &[PendingEntry]) -> Result<Vec<Result<FetchedEntry>>> {
+    async fn fetch_batch(&self, batch: &[PendingEntry]) -> Result<Vec<FetchedItem>> {
         let bytes = |group: &[PendingEntry]| group.iter().map(|pending| pending.record_bytes).sum();
         for group in batch.chunk_by(PendingEntry::shares_range_with) {
             self.source.cluster.throttle(bytes(group)).await;
@@ -133,86 +155,22 @@ impl Fetcher<'_> {
         // The rare paths are boxed, so that the future of a single item stays small.
         let replies = Box::pin(self.source.read_batch(batch)).await?;
         let fetch = async |(pending, reply): (&PendingEntry, Option<GetReply>)| {
-            let read = async |source: &Source<'_>| match object_at(&pending.address) {
-                Some((bucket, name)) => {
-                    Fetcher { source, uploader: self.uploader }.fetch_object(pending, &bucket, &name).await
-                }
-                None => Ok(pending.with_reply(source.read(pending).await?, &source.transactions)),
+            let Self { source, uploader } = *self;
+            let fetched = if let Some(reply) = reply {
+                Ok(Ok(pending.with_reply(reply, &source.transactions)).into())
+            } else if let Some((bucket, name)) = object_at(&pending.address) {
+                Box::pin(ObjectFetcher { source, uploader, pending, object: (&bucket, &name) }.fetch()).await
+            } else {
+                let read = async |source: &Source<'_>| {
+                    Ok(pending.with_reply(source.read(pending).await?, &source.transactions))
+                };
+                split_unreadable(Box::pin(source.read_patiently(read)).await).map(FetchedItem::from)
             };
-            let entry = match reply {
-                Some(reply) => Ok(pending.with_reply(reply, &self.source.transactions)),
-                None => Box::pin(self.source.read_patiently(read)).await,
-            };
-            match entry {
-                Err(BackupError::Unreadable(error)) => Ok(Err(*error)),
-                entry => entry.map(Ok).map_err(|error| error.for_item(&pending.address)),
-            }
+            fetched.map_err(|error| error.for_item(&pending.address))
         };
         let fetched =
             stream::iter(batch.iter().zip(replies)).map(fetch).buffered(SINGLE_READS_MAX).try_collect().await?;
         self.source.cluster.progress.advance(bytes(batch));
         Ok(fetched)
-    }
-
-    async fn fetch_object(
-        &self,
-        pending: &PendingEntry,
-        bucket: &BucketName,
-        name: &ObjectName,
-    ) -> Result<FetchedEntry> {
-        let source = self.source;
-        for _ in 0..OBJECT_ATTEMPTS_MAX {
-            let Some(version) = source.read(pending).await?.versions.pop() else { return Ok(None) };
-            let mut versions = source.objects.versions_of((bucket, name), &version).map_err(ObjectError::from)?;
-            let Some(current) = versions.next().await? else { return Ok(None) };
-            let open =
-                source.retry_item(async || Ok(source.objects.open_found((bucket, name), current.clone()).await?));
-            match async { self.copy_object(pending, open.await?).await }.await {
-                Err(BackupError::Object(ObjectError::Replaced)) => {}
-                copied => return copied,
-            }
-        }
-        Err(BackupError::Unreadable(Box::new(ObjectError::Replaced.into())))
-    }
-
-    async fn copy_object(&self, pending: &PendingEntry, object: Object<ClientItemStore>) -> Result<FetchedEntry> {
-        let size = object.info().size;
-        let properties = object.snapshot().into();
-        let previous = pending.previous.as_ref().and_then(|old| old.entry.blobs.as_ref());
-        let (inline, blobs) = match object.content_id().filter(|_| size > INLINE_OBJECT_BYTES_MAX) {
-            Some(id) if previous.is_some_and(|blobs| blobs.content_id == id) => {
-                self.source.cluster.progress.advance(size);
-                (Bytes::new(), previous.cloned())
-            }
-            Some(content_id) => (Bytes::new(), Some(Blobs { content_id, files: self.copy_blobs(object).await? })),
-            None => (self.read_blob(&object, 0).await?.into(), None),
-        };
-        let entry = IndexEntry { address: pending.address.clone(), hash: pending.hash, values: 1, size, blobs };
-        Ok(Some((entry, EntryData::Object { properties, inline })))
-    }
-
-    async fn copy_blobs(&self, object: Object<ClientItemStore>) -> Result<Vec<FileRef>> {
-        let _slot = self.source.cluster.reserve_object().await;
-        let mut files = Vec::new();
-        for start in (0..object.info().size).step_by(BLOB_BYTES) {
-            files.push(self.uploader.upload(FileKind::Blob, self.read_blob(&object, start).await?).await?);
-        }
-        Ok(files)
-    }
-
-    /// Reads up to [`BLOB_BYTES`] of an object.
-    async fn read_blob(&self, object: &Object<ClientItemStore>, start: u64) -> Result<Vec<u8>> {
-        let end = object.info().size.min(start + BLOB_BYTES as u64);
-        let mut blob = Vec::with_capacity(usize::try_from(end - start).unwrap_or(BLOB_BYTES));
-        let read_rest = async || {
-            let mut chunks = pin!(object.clone().read(start + blob.len() as u64..end));
-            while let Some(chunk) = chunks.try_next().await? {
-                blob.extend_from_slice(&chunk);
-                self.source.cluster.progress.advance(chunk.len() as u64);
-                self.source.cluster.throttle(chunk.len() as u64).await;
-            }
-            Ok(())
-        };
-        self.source.retry_item(read_rest).await.map(|()| blob)
     }
 }

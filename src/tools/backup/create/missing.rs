@@ -6,6 +6,8 @@ use crate::restore::Collection;
 
 /// The longest reason that a manifest stores.
 const REASON_BYTES_MAX: usize = 512;
+/// The text between the name of an object and the ID of its missing version.
+pub(super) const VERSION_SUFFIX: &str = " (version ";
 
 /// Whether the previous backup of the cluster can have an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +23,11 @@ pub(super) struct DamageReport {
     listed: Vec<(MissingItem, Presence)>,
     /// Whether the previous backup can have an item for which `listed` had no room.
     needs_previous: bool,
+}
+
+/// Returns the name of a missing item without its version.
+fn object_name(item: &MissingItem) -> &str {
+    item.name.split_once(VERSION_SUFFIX).map_or(&item.name, |(name, _)| name)
 }
 
 impl DamageReport {
@@ -52,8 +59,10 @@ impl DamageReport {
                 let last_backup = match find(&item.name) {
                     Some(same) => same.last_backup,
                     None if presence == Presence::Possible => Some(previous.id),
-                    None => find("").and_then(|definition| definition.last_backup),
+                    None => find("").or_else(|| find(object_name(&item))).and_then(|whole| whole.last_backup),
                 };
+                // An object without its head lacks all of its versions.
+                inherits |= earlier().any(|other| other.name != item.name && object_name(other) == object_name(&item));
                 // A table without its definition lacks all of its items.
                 inherits |= earlier().any(|missing| missing.name.is_empty() || item.name.is_empty());
                 item.last_backup = last_backup;

@@ -21,7 +21,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{Snapshot, TableName};
 use quorate_dynamodb::CommittedTransactions;
 use quorate_dynamodb::tables::{TableDefinition, TableStatus, list_table_names, read_definition};
-use quorate_model::objects::ObjectError;
+use quorate_model::objects::{ListedBucket, ObjectError};
 use quorate_protocol::ring::Tables;
 use quorate_protocol::settings::KEYWORD;
 use quorate_protocol::types::{TableOwner, plural};
@@ -45,6 +45,7 @@ use crate::verify::{VerifyDepth, verify, verify_manifests};
 mod base;
 mod fetch;
 mod missing;
+mod object;
 mod partition;
 mod source;
 mod writer;
@@ -358,7 +359,8 @@ impl<'a> BackupJob<'a> {
         let mut manifest = self.manifest.borrow_mut();
         let summaries = buckets.into_iter().map(|bucket| {
             let config = configs.remove(&bucket.name);
-            (bucket.name, BucketSummary { created: bucket.created, config, counts: ItemCounts::default() })
+            let ListedBucket { name, created, versioning } = bucket;
+            (name, BucketSummary { created, versioning, config, counts: ItemCounts::default() })
         });
         let omitted = manifest.add_buckets(summaries.collect());
         if let Some(first) = omitted.first() {

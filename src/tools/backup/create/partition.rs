@@ -10,6 +10,8 @@
 //! listed, so the stored value is at least as new as the stored hash. If a quorum reports the same hash in a later
 //! backup, no write has reached a quorum in between.
 
+use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_client::{ScanEntry, ScanOrder};
@@ -19,14 +21,15 @@ use tokio::time::Instant;
 
 use super::BackupJob;
 use super::base::{BaseCursor, BaseEntry};
-use super::fetch::{Fetcher, PendingEntry};
-use super::missing::Presence;
+use super::fetch::{FetchedEntry, FetchedItem, Fetcher, PendingEntry};
+use super::missing::{Presence, VERSION_SUFFIX};
+use super::object::{History, ObjectFetcher, VersionPage, WINDOW_ENTRIES_MAX};
 use super::source::Source;
 use super::writer::{RunWriter, Uploader};
 use crate::error::{BackupError, Defects, Result};
 use crate::repository::{FileKind, FileRef, Inventory};
 use crate::restore::Collection;
-use crate::segment::{PartitionManifest, append};
+use crate::segment::{EntryData, EntryRole, IndexEntry, PartitionManifest, append};
 
 /// The size from which the pending entries of a partition are read.
 const BATCH_BYTES: u64 = 2 << 20;
@@ -76,9 +79,6 @@ pub(super) async fn back_up(job: &BackupJob<'_>, source: &Source<'_>, partition:
         job.cluster.throttle_listing().await;
         if is_backed_up(job, source, &listed).await? {
             this.compare(listed).await?;
-        }
-        if this.pending_bytes >= BATCH_BYTES {
-            this.fetch_pending().await?;
         }
     }
     this.seek(None).await?;
@@ -137,6 +137,17 @@ async fn is_backed_up(job: &BackupJob<'_>, source: &Source<'_>, listed: &ScanEnt
     })
 }
 
+/// Returns whether the base has all entries of the record with this hash, and all of them can be kept.
+fn is_unchanged(first: &BaseEntry, older: &VecDeque<BaseEntry>, hash: Option<[u8; 8]>) -> bool {
+    let has_hash = |old: &BaseEntry| hash.is_some() && old.entry.hash == hash;
+    let end = EntryRole::End { versions: older.len() as u64 };
+    let has_end = older.back().is_some_and(|last| last.entry.role == end && has_hash(last));
+    has_hash(first)
+        && (first.entry.role == EntryRole::Whole || has_end)
+        && first.is_reusable
+        && older.iter().all(|old| old.is_reusable)
+}
+
 impl PartitionBackup<'_> {
     /// Keeps the base's entry of a listed item, or queues the item to be read.
     async fn compare(&mut self, ScanEntry { address, hash: listed_hash, bytes, .. }: ScanEntry) -> Result<()> {
@@ -145,101 +156,208 @@ impl PartitionBackup<'_> {
         // So does the commit of a transaction.
         let is_undecided = self.source.transactions.lists(&address);
         let hash = if is_undecided { None } else { listed_hash.map(|hash| (hash ^ u64::from(is_lww)).to_be_bytes()) };
-        match self.seek(Some(&address)).await? {
-            Some(BaseEntry { entry, is_reusable: true, .. }) if hash.is_some() && entry.hash == hash => {
-                self.job.count(&entry);
-                self.job.cluster.progress.advance(entry.size.max(bytes.into()));
-                self.is_previous_pending = false;
+        let mut previous = self.seek(Some(&address)).await?;
+        let mut older = VecDeque::new();
+        if previous.as_ref().is_some_and(|first| first.entry.role != EntryRole::Whole) {
+            older.extend(previous.take_if(|first| !matches!(first.entry.role, EntryRole::Current(_))));
+            self.fill_window(&address, &mut older).await?;
+        }
+        if let Some(previous) = previous.as_ref().filter(|previous| is_unchanged(previous, &older, hash)) {
+            self.job.count(&previous.entry);
+            self.job.cluster.progress.advance(previous.entry.size.max(bytes.into()));
+            for old in &older {
+                self.keep(old);
             }
-            previous => {
-                let is_adjacent = std::mem::replace(&mut self.is_previous_pending, true);
-                let pending = PendingEntry {
-                    address,
-                    listed_hash,
-                    hash,
-                    is_lww,
-                    record_bytes: bytes.into(),
-                    previous,
-                    is_adjacent,
-                };
-                self.pending_bytes += pending.memory_bytes();
-                self.pending.push(pending);
-            }
+            self.is_previous_pending = false;
+            return Ok(());
+        }
+        let is_adjacent = std::mem::replace(&mut self.is_previous_pending, true);
+        // The base's cursor must not move on while it has further entries of this address.
+        let has_more = older.len() == WINDOW_ENTRIES_MAX;
+        let record_bytes = bytes.into();
+        let pending = PendingEntry { address, listed_hash, hash, is_lww, record_bytes, previous, older, is_adjacent };
+        self.pending_bytes += pending.memory_bytes();
+        self.pending.push(pending);
+        if has_more || self.pending_bytes >= BATCH_BYTES {
+            self.fetch_pending().await?;
         }
         Ok(())
     }
 
-    /// Returns the base's entry for `address`, and discards those before it, whose items were deleted.
+    /// Returns the base's first entry for `address`, and discards those before it, whose items were deleted.
     async fn seek(&mut self, address: Option<&Address>) -> Result<Option<BaseEntry>> {
         let position = address.map(|address| self.order.position(address));
         while let Some(old) = self.base.next(position.as_ref()).await? {
             if Some(&old.entry.address) == address {
                 return Ok(Some(old));
             }
-            self.base.discard(&old);
-            self.job.manifest.borrow_mut().deleted += old.entry.counts().items;
+            self.discard_deleted(&old);
         }
         Ok(None)
     }
 
-    /// Reads the pending entries from the cluster and appends them to the new run.
-    async fn fetch_pending(&mut self) -> Result<()> {
-        let job = self.job;
-        let pending = std::mem::take(&mut self.pending);
-        let _memory = job.cluster.copied_items.reserve(std::mem::take(&mut self.pending_bytes)).await;
-        let fetched = Fetcher { source: self.source, uploader: &self.uploader }.fetch(&pending).await?;
-        for (PendingEntry { address, previous, .. }, fetched) in pending.into_iter().zip(fetched) {
-            let fetched = match fetched {
-                Ok(fetched) => fetched,
-                Err(error) => {
-                    self.leave_out(&address, previous.as_ref(), &error);
-                    continue;
-                }
-            };
-            let old = previous.as_ref().map(|previous| &previous.entry);
-            let new = fetched.as_ref().map(|(entry, _)| entry);
-            let is_unchanged = old.zip(new).is_some_and(|(old, new)| old.hash.is_some() && old.hash == new.hash);
-            if new.is_none_or(|entry| entry.values == 0) {
-                job.manifest.borrow_mut().deleted += old.map_or(0, |entry| entry.counts().items);
-            } else if !is_unchanged {
-                job.manifest.borrow_mut().changed += 1;
-            }
-            match previous {
-                Some(old) if is_unchanged && old.is_reusable => {
-                    job.count(&old.entry);
-                    continue;
-                }
-                Some(old) => self.base.discard(&old),
-                None => {}
-            }
-            if let Some((entry, data)) = fetched {
-                job.count(&entry);
-                self.run.push(&self.uploader, &entry, data).await?;
-            }
-        }
-        if self.last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
-            self.checkpoint().await?;
+    /// Moves the base's next entries for `address` into `window`, until that is full.
+    async fn fill_window(&mut self, address: &Address, window: &mut VecDeque<BaseEntry>) -> Result<()> {
+        while window.len() < WINDOW_ENTRIES_MAX
+            && let Some(old) = self.seek(Some(address)).await?
+        {
+            window.push_back(old);
         }
         Ok(())
     }
 
-    /// Reports an unreadable item. Its earlier value is not that of this backup's time, so it is not kept.
-    fn leave_out(&mut self, address: &Address, previous: Option<&BaseEntry>, error: &BackupError) {
-        let presence =
-            if previous.is_none() && self.is_based_on_parent { Presence::Absent } else { Presence::Possible };
-        if let Some(old) = previous {
-            self.base.discard(old);
+    fn keep(&self, old: &BaseEntry) {
+        self.job.count(&old.entry);
+        self.job.cluster.progress.advance(old.entry.size);
+    }
+
+    fn discard_deleted(&mut self, old: &BaseEntry) {
+        self.base.discard(old);
+        self.job.manifest.borrow_mut().deleted += old.entry.counts().items;
+    }
+
+    /// Reads the pending entries from the cluster and appends them to the new run.
+    async fn fetch_pending(&mut self) -> Result<()> {
+        let pending = std::mem::take(&mut self.pending);
+        let _memory = self.job.cluster.copied_items.reserve(std::mem::take(&mut self.pending_bytes)).await;
+        let fetched = Fetcher { source: self.source, uploader: &self.uploader }.fetch(&pending).await?;
+        for (mut pending, FetchedItem { entry, history }) in pending.into_iter().zip(fetched) {
+            let is_readable = entry.is_ok();
+            match entry {
+                Ok(entry) => self.store(pending.previous.as_ref(), entry).await?,
+                Err(error) => {
+                    pending.previous.iter().for_each(|old| self.base.discard(old));
+                    let is_new = pending.previous.is_none() && pending.older.is_empty();
+                    let part = history.as_ref().map(|history| history.current.to_string());
+                    self.leave_out(&pending.address, part, is_new, &error);
+                }
+            }
+            if let Some(history) = history {
+                let stored = Box::pin(self.store_history(&mut pending, *history, is_readable)).await;
+                stored.map_err(|error| error.for_item(&pending.address))?;
+            } else if !pending.older.is_empty() {
+                Box::pin(self.discard_older(&mut pending, None, is_readable)).await?;
+            }
         }
+        self.checkpoint_if_due().await
+    }
+
+    /// Replaces the base's entry `previous` with the one that was read, unless they are the same.
+    async fn store(&mut self, previous: Option<&BaseEntry>, fetched: FetchedEntry) -> Result<()> {
+        let job = self.job;
+        let old = previous.map(|previous| &previous.entry);
+        let new = fetched.as_ref().map(|(entry, _)| entry);
+        let is_unchanged =
+            old.zip(new).is_some_and(|(old, new)| old.hash.is_some() && (old.hash, old.role) == (new.hash, new.role));
+        if new.is_none_or(|entry| entry.values == 0) {
+            job.manifest.borrow_mut().deleted += old.map_or(0, |entry| entry.counts().items);
+        } else if !is_unchanged {
+            job.manifest.borrow_mut().changed += 1;
+        }
+        match previous {
+            Some(old) if is_unchanged && old.is_reusable => {
+                job.count(&old.entry);
+                return Ok(());
+            }
+            Some(old) => self.base.discard(old),
+            None => {}
+        }
+        if let Some((entry, data)) = fetched {
+            job.count(&entry);
+            self.run.push(&self.uploader, &entry, data).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores the noncurrent versions of an object, and then its [`EntryRole::End`] if no version is missing.
+    async fn store_history(&mut self, pending: &mut PendingEntry, history: History, has_current: bool) -> Result<()> {
+        let (bucket, name) = object_at(&pending.address).expect("only an object has versions");
+        let History { head, current: mut below, first_page: mut page } = history;
+        let is_new = pending.previous.is_none() && pending.older.is_empty();
+        let mut is_complete = has_current;
+        let mut count = 1;
+        loop {
+            let VersionPage { versions, next } = page;
+            for (id, fetched) in versions {
+                let role = EntryRole::Noncurrent(Reverse(id));
+                self.discard_older(pending, Some(role), true).await?;
+                let old = pending.older.pop_front_if(|old| old.entry.role == role);
+                is_complete &= matches!(fetched, None | Some(Ok(Some(_))));
+                match fetched {
+                    None => self.keep(&old.expect("the version was compared with this entry")),
+                    Some(Ok(entry)) => self.store(old.as_ref(), entry).await?,
+                    Some(Err(error)) => {
+                        old.iter().for_each(|old| self.base.discard(old));
+                        let was_current = pending.previous.as_ref().is_some_and(|old| old.entry.role.version() == id);
+                        self.leave_out(&pending.address, Some(id.to_string()), old.is_none() && !was_current, &error);
+                    }
+                }
+                below = id;
+                count += 1;
+            }
+            match next {
+                Ok(None) => break,
+                Ok(Some(id)) => self.discard_older(pending, Some(EntryRole::Noncurrent(Reverse(id))), true).await?,
+                Err(error) => {
+                    self.leave_out(&pending.address, Some(format!("IDs below {below}")), is_new, &error);
+                    return self.discard_older(pending, None, false).await;
+                }
+            }
+            self.fill_window(&pending.address, &mut pending.older).await?;
+            self.checkpoint_if_due().await?;
+            let object = (&bucket, &name);
+            let fetcher = ObjectFetcher { source: self.source, uploader: &self.uploader, pending, object };
+            page = fetcher.fetch_page(&head, below, BATCH_BYTES).await?;
+        }
+        let role = EntryRole::End { versions: count };
+        self.discard_older(pending, Some(EntryRole::End { versions: 0 }), true).await?;
+        let address = pending.address.clone();
+        let end = IndexEntry { address, role, hash: pending.hash, values: 0, size: 0, blobs: None };
+        self.store(pending.older.pop_front().as_ref(), is_complete.then_some((end, EntryData::Empty))).await
+    }
+
+    /// Discards the base's remaining entries of an object whose role precedes `limit`, or else all of them.
+    /// `are_deleted` is false if their versions may still exist.
+    async fn discard_older(
+        &mut self,
+        pending: &mut PendingEntry,
+        limit: Option<EntryRole>,
+        are_deleted: bool,
+    ) -> Result<()> {
+        loop {
+            if pending.older.is_empty() {
+                self.fill_window(&pending.address, &mut pending.older).await?;
+            }
+            match pending.older.pop_front_if(|old| limit.is_none_or(|limit| old.entry.role < limit)) {
+                Some(old) if are_deleted => self.discard_deleted(&old),
+                Some(old) => self.base.discard(&old),
+                None => return Ok(()),
+            }
+        }
+    }
+
+    /// Reports an unreadable item, or a `version` of an object. Its earlier value is not that of this backup's time, so
+    /// the caller discards that. `is_new` is true if the base lacks it.
+    fn leave_out(&self, address: &Address, version: Option<String>, is_new: bool, error: &BackupError) {
+        let presence = if is_new && self.is_based_on_parent { Presence::Absent } else { Presence::Possible };
         let collection = match self.job.dynamodb_names.get(address.table()) {
             Some(name) => Collection::DynamoDb(name.clone()),
             None => Collection::of(address),
         };
-        let name = match object_at(address) {
+        let mut name = match object_at(address) {
             Some((_, name)) => name.to_string().escape_debug().to_string(),
             None if address.sort().is_empty() => address.key().escape_ascii().to_string(),
             None => format!("{}/{}", address.key().escape_ascii(), address.sort().escape_ascii()),
         };
+        name.extend(version.map(|version| format!("{VERSION_SUFFIX}{version})")));
         self.job.damage.borrow_mut().add(&collection, name, error, presence);
+    }
+
+    async fn checkpoint_if_due(&mut self) -> Result<()> {
+        if self.last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
+            self.checkpoint().await?;
+        }
+        Ok(())
     }
 
     /// Uploads a manifest with the new entries and the rest of the base. Returns `None` if there are no entries.

@@ -213,7 +213,13 @@ fn is_malformed(error: &BackupError) -> bool {
     match error {
         BackupError::Client(error) => matches!(**error, ClientError::Corrupt { .. }),
         BackupError::DynamoDb(error) => error.kind == ErrorKind::InternalServerError,
-        BackupError::Object(error) => matches!(error, ObjectError::Incomplete { .. } | ObjectError::Record(_)),
+        BackupError::Object(error) => matches!(
+            error,
+            ObjectError::Incomplete { .. }
+                | ObjectError::Record(_)
+                | ObjectError::UndecodableHead(_)
+                | ObjectError::UndecodableVersion(..)
+        ),
         _ => false,
     }
 }

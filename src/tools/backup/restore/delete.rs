@@ -7,12 +7,13 @@ use std::cell::RefCell;
 use std::hash::Hash as _;
 
 use quorate_client::{RegisterOutcome, RestoreRun};
-use quorate_model::objects::{ObjectCondition, object_at};
+use quorate_model::objects::{ObjectCondition, ObjectError, object_at};
 use quorate_protocol::types::Address;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::RestorePlan;
 use crate::error::Result;
+use crate::segment::EntryRole;
 
 /// The expected number of hashes per pass. They fit into 128 MiB.
 const HASHES_PER_PASS: u64 = 8_000_000;
@@ -27,7 +28,8 @@ impl RestorePlan<'_> {
             self.for_each_segment(async |directory, segment| {
                 for entry in segment.read_index(directory).await? {
                     let (_, entry) = entry?;
-                    let destination = self.destination(&entry).filter(|_| entry.values > 0);
+                    let is_current = matches!(entry.role, EntryRole::Whole | EntryRole::Current(_));
+                    let destination = self.destination(&entry).filter(|_| is_current && entry.values > 0);
                     hashes.borrow_mut().extend(destination.and_then(|(address, _)| hash_in_pass(&address)));
                 }
                 Ok(())
@@ -53,26 +55,32 @@ impl RestorePlan<'_> {
         Ok(())
     }
 
-    /// Deletes an item or an object, unless it is a lock.
+    /// Deletes an item or an object, unless it is a lock. A versioned object gets a marker, unless it has one on top.
     pub(super) async fn delete(&self, address: &Address) -> Result<()> {
         let client = self.cluster.client;
         self.cluster.throttle(0).await;
         let request = || client.delete(address.clone()).strict();
         let delete = async || {
             match object_at(address) {
-                Some((bucket, name)) => drop(client.objects().delete(&bucket, &name, &ObjectCondition::None).await?),
+                Some((bucket, name)) => {
+                    match client.objects().delete(&bucket, &name, &ObjectCondition::Present).await {
+                        Err(ObjectError::NoSuchObject(..)) => return Ok(()),
+                        deleted => drop(deleted?),
+                    }
+                }
                 None if address.table().is_linearizable() => {
-                    let outcome = RestoreRun::replace_register(client, address, request).await?;
-                    return Ok(matches!(outcome, RegisterOutcome::Locked));
+                    if matches!(RestoreRun::replace_register(client, address, request).await?, RegisterOutcome::Locked)
+                    {
+                        self.stats.borrow_mut().locks += 1;
+                        return Ok(());
+                    }
                 }
                 None => drop(request().send().await?),
             }
-            Ok(false)
+            self.stats.borrow_mut().deleted += 1;
+            Ok(())
         };
-        let is_locked = self.cluster.retry(delete).await?;
-        let stats = &mut *self.stats.borrow_mut();
-        *if is_locked { &mut stats.locks } else { &mut stats.deleted } += 1;
-        Ok(())
+        self.cluster.retry(delete).await
     }
 }
 

@@ -5,6 +5,8 @@
 //!
 //! Unless it replaces, a restore loses to the writes and deletes that applications make meanwhile ([`RestoreRun`]).
 //!
+//! The entries of versioned objects are restored in several passes, which `object` explains.
+//!
 //! A restore keeps no state. To resume, it compares each entry with what the cluster has. A saved position would be
 //! faster, but it would be wrong if the cluster had lost data in the meantime.
 
@@ -13,12 +15,13 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{RestoreRun, ScanEntry};
-use quorate_model::objects::BucketConfig;
+use quorate_model::objects::{BucketConfig, ObjectError, Versioning};
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::settings::{ClusterSettings, SettingValues, SettingsChange};
 use quorate_protocol::types::{Address, TableName, WallTime};
 use serde::Serialize;
+use tokio::sync::Mutex;
 
 use crate::PARTITION_CONCURRENCY;
 use crate::cluster::{Cluster, REQUEST_CONCURRENCY};
@@ -31,11 +34,13 @@ use crate::segment::{IndexEntry, Segment};
 mod bucket_config;
 mod delete;
 mod dynamodb;
+mod object;
 mod plan;
 mod selection;
 mod write;
 
 use dynamodb::DynamoDbRestore;
+use object::RestorePass;
 pub use selection::{Collection, DynamoDbName, Selection};
 use write::EntryWriter;
 
@@ -88,6 +93,12 @@ pub struct RestoreTarget {
     old_settings: Option<TableSettings>,
     /// The configuration that the bucket gets, unless it keeps its own.
     pub new_config: Option<BucketConfig>,
+    /// Whether the restore enables the versioning of the bucket.
+    pub enables_versioning: bool,
+    /// Whether the bucket is versioned in the backup.
+    saved_versioning: Versioning,
+    /// Whether the bucket is versioned while its objects are restored.
+    versioning: Versioning,
     /// The creation time of a bucket.
     created: WallTime,
     /// Whether the cluster has any record, including tombstones. If not, writes need no causal context.
@@ -132,6 +143,8 @@ pub struct RestorePlan<'a> {
     missing: Vec<MissingItem>,
     defects: RefCell<Defects>,
     stats: RefCell<RestoreStats>,
+    /// Whether the restore has added a marker in place of a current version. Entries add them one at a time.
+    has_substitute_markers: Mutex<bool>,
 }
 
 impl RestorePlan<'_> {
@@ -173,8 +186,14 @@ impl RestorePlan<'_> {
             self.cluster.retry(async || self.prepare(collection, target).await).await?;
         }
         self.begin_dynamodb().await?;
-        self.for_each_segment(async |directory, segment| self.restore_segment(directory, segment).await).await?;
+        self.restore_entries(RestorePass::Current).await?;
         self.finish_dynamodb().await?;
+        if self.targets.values().any(|target| target.saved_versioning == Versioning::Enabled) {
+            self.restore_entries(RestorePass::Noncurrent).await?;
+        }
+        if *self.has_substitute_markers.lock().await {
+            self.restore_entries(RestorePass::Markers).await?;
+        }
         let RestoreStats { restored, unchanged, skipped, expired, .. } = *self.stats.borrow();
         let handled = restored + unchanged + skipped + expired;
         assert!(handled == expected.items || !self.is_intact(), "handled {handled} of {} entries", expected.items);
@@ -228,6 +247,12 @@ impl RestorePlan<'_> {
             Collection::Bucket(bucket) => {
                 if self.options.existing.replaces() || !self.was_deleted(&bucket.record_address()).await? {
                     client.objects().restore_bucket(bucket, target.created).await?;
+                    if target.enables_versioning {
+                        match client.objects().enable_versioning(bucket).await {
+                            Err(ObjectError::NoSuchBucket(_)) if !self.options.existing.replaces() => {}
+                            enabled => enabled?,
+                        }
+                    }
                 } else {
                     self.cluster.progress.warn(format!("{collection} is not restored, because it was just deleted"));
                 }
@@ -261,21 +286,37 @@ impl RestorePlan<'_> {
         Ok(!client.is_purged(revision).await?)
     }
 
-    async fn restore_segment(&self, directory: &PartitionDirectory<'_>, segment: &Segment) -> Result<()> {
+    async fn restore_entries(&self, pass: RestorePass) -> Result<()> {
+        self.for_each_segment(async |directory, segment| self.restore_segment(directory, segment, pass).await).await
+    }
+
+    async fn restore_segment(
+        &self,
+        directory: &PartitionDirectory<'_>,
+        segment: &Segment,
+        pass: RestorePass,
+    ) -> Result<()> {
         let _memory = self.cluster.copied_items.reserve(segment.bytes).await;
         let index = segment.read_index(directory).await?;
-        if index.clone().flatten().all(|(_, entry)| !self.is_selected(&entry)) {
+        if index.clone().flatten().all(|(_, entry)| !pass.includes(entry.role) || !self.is_selected(&entry)) {
             return Ok(());
         }
         let entries = index.zip(segment.read_data(directory).await?).map(|(entry, data)| Ok((entry?.1, data?.1)));
         let restore = async |(entry, data): (IndexEntry, _)| {
+            if !pass.includes(entry.role) {
+                return Ok(());
+            }
             if let Some(restore) = self.dynamodb.get(entry.address.table()) {
                 let write = Box::pin(self.write_dynamodb_item(restore, directory, segment, &entry, data));
                 return self.absorb(write.await).map(drop);
             }
             let Some((address, target)) = self.destination(&entry) else { return Ok(()) };
             let writer = EntryWriter { plan: self, directory, target, address: &address, entry: &entry };
-            self.absorb(writer.write(data).await.map_err(|error| error.for_item(&address))).map(drop)
+            let written = match pass {
+                RestorePass::Current | RestorePass::Noncurrent => writer.write(data).await,
+                RestorePass::Markers => Box::pin(writer.rewrite_marker(data)).await,
+            };
+            self.absorb(written.map_err(|error| error.for_item(&address))).map(drop)
         };
         stream::iter(entries).try_for_each_concurrent(REQUEST_CONCURRENCY, restore).await
     }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_model::objects::BucketName;
+use quorate_model::objects::{BucketName, ObjectError, Versioning};
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::settings::{Setting, SettingValues};
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
@@ -15,7 +15,7 @@ use crate::manifest::{BackupManifest, ItemCounts, MissingItem};
 use crate::memory::RecordSizes;
 use crate::progress::Progress;
 use crate::repository::{Inventory, Repository};
-use crate::segment::Segment;
+use crate::segment::{EntryRole, Segment};
 use crate::verify::invalid_manifest;
 
 /// The maximum number of tables, buckets or missing items that are named in a message.
@@ -54,6 +54,7 @@ impl<'a> RestorePlan<'a> {
             missing,
             defects,
             stats,
+            has_substitute_markers: false.into(),
         };
         plan.check_dynamodb().await?;
         plan.check_access().await?;
@@ -61,6 +62,7 @@ impl<'a> RestorePlan<'a> {
         plan.check_backup().await?;
         plan.check_existing().await?;
         plan.check_settings().await?;
+        plan.check_versioning().await?;
         plan.check_bucket_configs().await?;
         if let hints @ 1.. = plan.manifest.pending_hints {
             let hints = plural(hints, "hint");
@@ -140,15 +142,20 @@ impl<'a> RestorePlan<'a> {
     /// Counts the selected entries, and checks that their files exist.
     async fn check_backup(&mut self) -> Result<()> {
         let counts = RefCell::new(ItemCounts::default());
+        let versioned = RefCell::new(BTreeSet::new());
         self.for_each_partition(async |directory, segments| {
             let inventory = directory.list().await?;
             for segment in segments {
-                let found = self.absorb(self.check_segment(&inventory, segment).await)?;
+                let found = self.absorb(self.check_segment(&inventory, segment, &versioned).await)?;
                 *counts.borrow_mut() += found.unwrap_or_default();
             }
             Ok(())
         })
         .await?;
+        // The manifest lacks the flag of a bucket that it had no room for, or whose record was unreadable.
+        for bucket in versioned.into_inner() {
+            self.targets.entry(bucket).and_modify(|target| target.saved_versioning = Versioning::Enabled);
+        }
         let id = self.manifest.id;
         let counts = counts.into_inner();
         if let Some(only) = &self.options.selection
@@ -174,7 +181,13 @@ impl<'a> RestorePlan<'a> {
         )))
     }
 
-    async fn check_segment(&self, inventory: &Inventory<'_>, segment: &Segment) -> Result<ItemCounts> {
+    /// Counts the selected entries of a segment, and adds the targets that get versions to `versioned`.
+    async fn check_segment(
+        &self,
+        inventory: &Inventory<'_>,
+        segment: &Segment,
+        versioned: &RefCell<BTreeSet<Collection>>,
+    ) -> Result<ItemCounts> {
         let mut counts = ItemCounts::default();
         inventory.require(&segment.index)?;
         for entry in segment.read_index(inventory.directory).await? {
@@ -184,6 +197,11 @@ impl<'a> RestorePlan<'a> {
             let is_omitted = self.manifest.dynamodb_tables.is_omitted(entry.address.table().as_str());
             if self.options.selection.is_none() && !is_omitted || self.is_selected(&entry) {
                 counts += entry.counts();
+                if entry.role != EntryRole::Whole {
+                    versioned
+                        .borrow_mut()
+                        .extend(self.destination(&entry).map(|(address, _)| Collection::of(&address)));
+                }
                 entry.blob_files().iter().try_for_each(|file| self.absorb(inventory.require(file)).map(drop))?;
             }
         }
@@ -215,6 +233,34 @@ impl<'a> RestorePlan<'a> {
             "the cluster already has data in {occupied}; nothing was changed; pass --existing skip or --existing \
              replace, restore under another name with --as, or continue an interrupted restore with --resume"
         )))
+    }
+
+    /// Decides which buckets become versioned: those that are so in the backup, and are new or restored as a whole.
+    async fn check_versioning(&mut self) -> Result<()> {
+        let cluster = self.cluster;
+        let objects = cluster.client.objects();
+        let is_whole = self.options.selection.as_ref().is_none_or(|only| only.key.is_none());
+        for (collection, target) in &mut self.targets {
+            let Collection::Bucket(bucket) = collection else { continue };
+            let current = match cluster.retry(async || Ok(objects.versioning(bucket).await?)).await {
+                Err(BackupError::Object(ObjectError::NoSuchBucket(_))) => None,
+                found => Some(found?),
+            };
+            target.versioning = current.unwrap_or_default();
+            if (target.saved_versioning, target.versioning) != (Versioning::Enabled, Versioning::Disabled) {
+                continue;
+            }
+            if is_whole || current.is_none() {
+                target.enables_versioning = true;
+                target.versioning = Versioning::Enabled;
+            } else {
+                cluster.progress.warn(format!(
+                    "{collection} is not versioned, so it gets only the current version; to get all, enable its \
+                     versioning, or restore into a new bucket with --as"
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Decides which tables get the backup's settings: those that are restored as a whole, and are empty or replaced.
@@ -299,6 +345,7 @@ fn select_targets(manifest: &BackupManifest, options: &RestoreOptions) -> Result
         let target = RestoreTarget {
             counts: bucket.counts,
             created: bucket.created,
+            saved_versioning: bucket.versioning,
             new_config: bucket.config.clone(),
             ..RestoreTarget::default()
         };

@@ -1,24 +1,18 @@
 //! Writes one entry of a backup to the cluster.
 
-use std::io;
-
-use bytes::Bytes;
-use futures_util::stream;
 use quorate_client::{ClientError, Context, Put, RegisterOutcome, RestoreRun, Revision, Value};
-use quorate_model::objects::{CHUNK_BYTES, ObjectCondition, ObjectError, ObjectSnapshot, object_at};
 use quorate_protocol::types::limits::TTL_MAX;
 use quorate_protocol::types::{Address, Hlc, WallTime};
 use quorate_protocol::wire::FailureCode;
-use tokio::sync::mpsc;
 
 use super::{ExistingPolicy, RestorePlan, RestoreTarget};
-use crate::error::{BackupError, Result};
+use crate::error::Result;
 use crate::repository::PartitionDirectory;
 use crate::segment::{EntryData, IndexEntry, StoredValue};
-use crate::verify::invalid_manifest;
 
 /// The result of restoring one entry. `RestoreStats` describes the cases.
-enum EntryOutcome {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntryOutcome {
     Restored,
     Unchanged,
     Skipped,
@@ -59,7 +53,9 @@ impl EntryWriter<'_> {
             EntryData::Register { revision, value } => {
                 Box::pin(self.write_register(Revision::new(revision), value)).await?
             }
-            EntryData::Object { properties, inline } => Box::pin(self.write_object(properties.into(), inline)).await?,
+            data @ (EntryData::Object { .. } | EntryData::Marker { .. } | EntryData::Empty) => {
+                Box::pin(self.write_object(data)).await?
+            }
         };
         if matches!(outcome, EntryOutcome::Expired) && self.entry.values > 0 {
             Box::pin(self.roll_back_expired()).await?;
@@ -171,75 +167,6 @@ impl EntryWriter<'_> {
         })
     }
 
-    async fn write_object(&self, saved: ObjectSnapshot, inline: Bytes) -> Result<EntryOutcome> {
-        let cluster = self.plan.cluster;
-        let existing = self.plan.options.existing;
-        let (bucket, name) = object_at(self.address).ok_or_else(|| invalid_manifest(self.plan.manifest.id))?;
-        let snapshot = ObjectSnapshot { write_time: self.write_time(saved.write_time, Hlc::ZERO), ..saved };
-        let objects = cluster.client.objects();
-        let deletes = self.plan.run.deletes();
-        let store = async |condition: ObjectCondition| {
-            let _slot = if self.entry.blobs.is_some() { Some(cluster.reserve_object().await) } else { None };
-            let (sender, mut receiver) = mpsc::channel(1);
-            let source = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-            let store = objects.restore_object((&bucket, &name), None, &condition, &snapshot, source);
-            tokio::join!(store, self.send_content(inline.clone(), sender)).0
-        };
-        let mut is_retry = false;
-        let attempt = async || {
-            let may_exist = std::mem::replace(&mut is_retry, true) || self.target.existing > 0;
-            // `Replace` writes an object even if it looks unchanged, because the cluster may have lost its chunks.
-            if may_exist && existing != ExistingPolicy::Replace {
-                match objects.open(&bucket, &name).await {
-                    Ok(found) if found.snapshot() == snapshot => return Ok(EntryOutcome::Unchanged),
-                    Ok(_) if !existing.replaces() => return Ok(EntryOutcome::Skipped),
-                    Ok(_) | Err(ObjectError::NoSuchObject(..) | ObjectError::Record(_)) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            let condition =
-                if existing.replaces() { ObjectCondition::None } else { ObjectCondition::AbsentSince(deletes) };
-            let mut stored = Box::pin(store(condition)).await;
-            // If `purge_after` was lowered, the revision of an object that never existed can look like a delete.
-            if matches!(stored, Err(ObjectError::ConditionFailed(_)))
-                && let Some(revision) = objects.recent_delete(self.address, deletes).await?
-                && cluster.client.is_purged(revision).await?
-            {
-                stored = Box::pin(store(ObjectCondition::Absent)).await;
-            }
-            match stored {
-                Err(ObjectError::ConditionFailed(_)) => Ok(EntryOutcome::Concurrent),
-                stored => stored.map(|()| EntryOutcome::Restored).map_err(BackupError::from),
-            }
-        };
-        match Box::pin(cluster.retry(attempt)).await {
-            // Deleting the bucket also aborts the uploads into it.
-            Err(BackupError::Object(
-                ObjectError::NoSuchBucket(_) | ObjectError::NoSuchUpload | ObjectError::UploadAbandoned,
-            )) if !existing.replaces() && objects.bucket_generation(&bucket).await?.is_none() => {
-                Ok(EntryOutcome::Concurrent)
-            }
-            outcome => outcome,
-        }
-    }
-
-    /// Sends the bytes of the object, or the error of a blob. Returns `None` if the receiver has failed.
-    async fn send_content(&self, inline: Bytes, sender: mpsc::Sender<io::Result<Bytes>>) -> Option<()> {
-        sender.send(Ok(inline)).await.ok()?;
-        for file in self.entry.blob_files() {
-            let blob = match self.directory.read(file).await {
-                Ok(blob) => blob,
-                Err(error) => return sender.send(Err(io::Error::other(error))).await.ok(),
-            };
-            for chunk in blob.chunks(CHUNK_BYTES) {
-                self.plan.cluster.throttle(chunk.len() as u64).await;
-                sender.send(Ok(blob.slice_ref(chunk))).await.ok()?;
-                self.plan.cluster.progress.advance(chunk.len() as u64);
-            }
-        }
-        Some(())
-    }
-
     fn put(&self, value: &StoredValue, time: Hlc) -> Put<'_> {
         let put = self.plan.cluster.client.put(self.address.clone(), value.bytes.clone()).strict().preserve_time(time);
         let Some(end) = value.expires_at else { return put.no_expiry() };
@@ -249,7 +176,7 @@ impl EntryWriter<'_> {
     }
 
     /// Calls [`RestoreRun::write_time`], and counts the times that it replaces.
-    fn write_time(&self, saved: Hlc, previous: Hlc) -> Hlc {
+    pub(super) fn write_time(&self, saved: Hlc, previous: Hlc) -> Hlc {
         self.plan.stats.borrow_mut().adjusted_times += u64::from(self.plan.run.is_future(saved));
         self.plan.run.write_time(saved, previous)
     }

@@ -93,7 +93,8 @@ pub(super) struct RestoreArgs {
 enum ExistingAction {
     /// Keep them, and also the writes and deletes that are made during the restore.
     Skip,
-    /// Replace them, and the settings of their table, with those in the backup. Locks are kept.
+    /// Replace them, and the settings of their table, with those in the backup. Locks are kept. A versioned
+    /// object gets another version, and loses none.
     Replace,
 }
 
@@ -219,7 +220,12 @@ fn describe_effect(options: &RestoreOptions) -> String {
 fn new_settings(collection: &Collection, target: &RestoreTarget) -> Option<String> {
     match collection {
         Collection::Table(table) => Some(describe_settings(table, &target.new_settings?)),
-        Collection::Bucket(_) => target.new_config.as_ref().map(ToString::to_string),
+        Collection::Bucket(_) => {
+            let versioning = target.enables_versioning.then(|| "versioning=enabled".to_owned());
+            let settings: Vec<_> =
+                versioning.into_iter().chain(target.new_config.as_ref().map(ToString::to_string)).collect();
+            (!settings.is_empty()).then(|| settings.join(" "))
+        }
         Collection::DynamoDb(_) => None,
     }
 }

@@ -97,7 +97,9 @@ impl VersionScan {
             match versions.next().await {
                 Ok(Some(version)) => {
                     let ScanPosition { successor_time, kept, .. } = position;
-                    if rules.iter().any(|rule| rule.expires_noncurrent(name, &version, successor_time, kept, now)) {
+                    // A restore can put an earlier write above a later one.
+                    let since = successor_time.max(version.write_time.wall_time());
+                    if rules.iter().any(|rule| rule.expires_noncurrent(name, &version, since, kept, now)) {
                         due.noncurrent.push(version.id);
                     } else {
                         position.kept = kept.saturating_add(1);

@@ -117,6 +117,12 @@ impl ObjectVersion {
         self.manifest.is_none()
     }
 
+    /// Returns the size of the version in bytes, which is 0 for a marker.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.manifest.as_ref().map_or(0, |manifest| manifest.size)
+    }
+
     /// Returns whether the version uses the chunks that `upload` wrote.
     pub(super) fn references(&self, upload: u128) -> bool {
         self.manifest.as_ref().is_some_and(|manifest| manifest.upload() == Some(upload))

@@ -90,6 +90,19 @@ pub(in crate::objects) fn decode_row(id: VersionId, value: &[u8]) -> Result<Obje
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
+    /// Returns the version or marker `id` of an object, or else the current one, if it exists.
+    pub async fn read_version(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        id: Option<VersionId>,
+    ) -> Result<Option<ObjectVersion>, StoreError<I>> {
+        let head = Head::of(&self.read(manifest_address(bucket, name)).await?).map_err(ObjectError::UndecodableHead)?;
+        match id {
+            Some(id) => self.find_version((bucket, name), &head, id).await,
+            None => Ok(head.current),
+        }
+    }
+
     /// Returns the version `id` of the object whose head was just read.
     pub(in crate::objects) async fn find_version(
         &self,
@@ -211,9 +224,11 @@ pub(super) struct RowReader<'a, I> {
     first: Address,
     /// The sort key up to which a page continues with the rows of the next names.
     read_ahead_until: Bytes,
+    /// Whether a row that cannot be read fails only itself, instead of its page.
+    isolates_unreadable: bool,
     page_rows: u16,
-    /// All rows from `start` up to `end`.
-    buffer: VecDeque<(Bytes, GetReply)>,
+    /// All rows from `start` up to `end`. One that cannot be read has no value.
+    buffer: VecDeque<(Bytes, Option<Version>)>,
     start: Bytes,
     end: Bytes,
 }
@@ -224,6 +239,7 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
             store,
             first: first_row_address(bucket),
             read_ahead_until: Bytes::new(),
+            isolates_unreadable: false,
             page_rows: PAGE_ROWS_MIN,
             buffer: VecDeque::new(),
             start: Bytes::new(),
@@ -242,27 +258,40 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
     }
 
     /// Returns the first row whose sort key is at least `from` and below `until`.
-    async fn seek(&mut self, mut from: Bytes, until: &Bytes) -> Result<Option<(Bytes, Version)>, StoreError<I>> {
+    async fn seek(
+        &mut self,
+        mut from: Bytes,
+        until: &Bytes,
+    ) -> Result<Option<(Bytes, Option<Version>)>, StoreError<I>> {
         while from < until {
             if from < self.start || from >= self.end {
                 let until = until.max(&self.read_ahead_until).clone();
                 let range = RangeRequest::from(with_sort_key(&self.first, from.clone())?);
-                let range = RangeRequest { until: until.clone(), limit: self.page_rows, ..range };
-                let (rows, rest) = self.store.read_page(range).await?;
-                self.buffer = rows.into();
-                self.end = rest.unwrap_or(until);
-                self.page_rows = (4 * self.page_rows).min(PAGE_ROWS_MAX);
+                self.fill_buffer(RangeRequest { until, limit: self.page_rows, ..range }).await?;
             }
-            while self.buffer.front().is_some_and(|(sort, found)| *sort < from || found.versions.is_empty()) {
+            while self.buffer.front().is_some_and(|(sort, _)| *sort < from) {
                 self.buffer.pop_front();
             }
             self.start = from;
-            if let Some((sort, found)) = self.buffer.front() {
-                return Ok(found.versions.first().filter(|_| sort < until).map(|row| (sort.clone(), row.clone())));
+            if let Some((sort, row)) = self.buffer.front() {
+                return Ok((sort < until).then(|| (sort.clone(), row.clone())));
             }
             from = self.end.clone();
         }
         Ok(None)
+    }
+
+    async fn fill_buffer(&mut self, range: RangeRequest) -> Result<(), StoreError<I>> {
+        let until = range.until.clone();
+        let mut skipped = Vec::new();
+        let (rows, rest) =
+            self.store.read_page_skipping(range, self.isolates_unreadable.then_some(&mut skipped)).await?;
+        let rows = rows.into_iter().filter_map(|(sort, mut found)| Some((sort, Some(found.versions.pop()?))));
+        self.buffer = rows.chain(skipped.into_iter().map(|(address, _)| (address.sort().clone(), None))).collect();
+        self.buffer.make_contiguous().sort_by(|one, other| one.0.cmp(&other.0));
+        self.end = rest.unwrap_or(until);
+        self.page_rows = (4 * self.page_rows).min(PAGE_ROWS_MAX);
+        Ok(())
     }
 
     /// Returns the newest row of an object whose ID is less than `below`, if that is given.
@@ -270,7 +299,7 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
         &mut self,
         stem: &[u8],
         below: Option<VersionId>,
-    ) -> Result<Option<(VersionId, Version)>, StoreError<I>> {
+    ) -> Result<Option<(VersionId, Option<Version>)>, StoreError<I>> {
         let Some(highest) = below.map_or(Some(u64::MAX), |below| below.0.checked_sub(1)) else { return Ok(None) };
         let mut from = row_key(stem, VersionId(highest));
         let until = end_of_rows(stem);
@@ -301,6 +330,22 @@ impl<'a, I: RegisterStore> VersionReader<'a, I> {
         Self { rows, stem: stem(name), head, below }
     }
 
+    /// Returns whether the object has had a versioned write. If not, its only version has the ID `null`.
+    #[must_use]
+    pub const fn is_versioned(&self) -> bool {
+        self.head.is_versioned
+    }
+
+    /// Makes the reader continue with the versions that are older than `id`.
+    pub const fn continue_below(&mut self, id: VersionId) {
+        self.below = Some(id);
+    }
+
+    /// Makes the reader treat a row that cannot be read as undecodable, so that it reaches the other versions.
+    pub const fn isolate_unreadable(&mut self) {
+        self.rows.isolates_unreadable = true;
+    }
+
     /// Returns the next older version. The first is the current one.
     ///
     /// # Errors
@@ -324,6 +369,7 @@ impl<'a, I: RegisterStore> VersionReader<'a, I> {
             }
             let Some((id, row)) = row else { return Ok(None) };
             self.below = Some(id);
+            let row = row.ok_or(ObjectError::UndecodableVersion(id, FormatError::Malformed { what: ROW }))?;
             let address = with_sort_key(&self.rows.first, row_key(&self.stem, id))?;
             return self.rows.store.decode_reporting(&address, id, &row).map(Some);
         }
