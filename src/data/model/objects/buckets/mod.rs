@@ -55,7 +55,7 @@ pub struct ListedBucket {
     pub versioning: Versioning,
 }
 
-/// The value of a bucket's record. The flag is here and not in the configuration, because no write may use a cached one.
+/// The value of a bucket's record. The flag is not in the configuration, because no write may use a cached one.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct BucketRecord {
     created: WallTime,

@@ -533,7 +533,8 @@ proptest! {
             }));
             let address = upload::upload_address(&fixture.bucket, &object_name(&name), id);
             let version_floor = VersionId::NULL;
-            let upload = Upload { name, id, created, touched: 0, reserved: 0, multipart, checksum: None, version_floor };
+            let checksum = None;
+            let upload = Upload { name, id, created, touched: 0, reserved: 0, multipart, checksum, version_floor };
             poll_once(fixture.objects.create_register(address, upload.encode())).unwrap();
         }
         let mut found: Vec<(String, Option<(u64, u128)>)> = Vec::new();

@@ -331,7 +331,7 @@ fn delete_of_null_leaves_the_name_of_an_unversioned_bucket_unversioned() {
 }
 
 #[test]
-fn delete_by_id_gets_its_turn_beside_a_writer_that_never_pauses() {
+fn delete_by_id_succeeds_despite_a_writer_that_never_pauses() {
     let fixture = Fixture::with_link(0);
     let link = fixture.memory.set_link(None);
     fixture.enable();

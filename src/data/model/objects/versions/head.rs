@@ -80,7 +80,7 @@ impl<M> StoredCurrent<M> {
 impl StoredHead<Manifest, PendingChange> {
     fn decode(value: &[u8]) -> Result<Self, FormatError> {
         let head: Self = record::decode(MANIFEST, value, HEAD_BYTES_MAX)?;
-        // A manifest above its own limit might not fit into a head beside the next one.
+        // A manifest above its own limit might not fit into a head with the next one.
         let fits = |manifest| value.len() <= MANIFEST_BYTES_MAX || record::encode(manifest).len() <= MANIFEST_BYTES_MAX;
         let is_valid = head.manifests().into_iter().flatten().all(|manifest| manifest.is_valid() && fits(manifest));
         let is_plain = matches!(head.current, StoredCurrent::Object(_)) && head.pending.is_none();

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | V1 | Every change of any version is one compare-and-set of the head. |
 //! | V2 | A writer *settles* the pending change, by applying it to its row, before it replaces that change. |
-//! | V3 | A put or a marker makes the former current version the pending write, and a delete by ID is a pending removal. |
+//! | V3 | A put or a marker makes the former current version the pending write. A delete by ID is a pending removal. |
 //! | V4 | Deleting the current version copies the next older row into the head, and leaves that row. |
 //! | V5 | A reader reads the head first, and rows afterward. |
 //! | V6 | Only a delete by ID releases chunks. Object GC keeps those that any version references. |
