@@ -347,10 +347,10 @@ fn versions_and_markers_count_toward_a_quota_until_deleted_by_id() {
     let mut versions = vec![version_target("/photos/a", &put()), version_target("/photos/a", &put())];
     site.run("quota set bucket:photos 80KiB");
     wait_for_usage(&site, |usage| usage == 80 * KIB);
-    let size = format!("quorate_bucket_bytes{{bucket=\"photos\"}} {}\n", 80 * KIB);
+    let gauge = format!("quorate_bucket_bytes{{bucket=\"photos\"}} {}\n", 80 * KIB);
     wait_for_slowly("the size of the bucket includes both versions", || {
         let metrics = site.cluster.http(0).get("/metrics").to_string();
-        if metrics.contains(&size) { Ok(()) } else { Err(metrics) }
+        if metrics.contains(&gauge) { Ok(()) } else { Err(metrics) }
     });
 
     versions.push(version_target("/photos/a", &send("DELETE", "/photos/a").expect(204)));

@@ -10,7 +10,7 @@ use crate::chunk_files::chunk_files;
 use crate::support::backup::{Site, random_bytes};
 use crate::support::cluster::NAMES;
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::s3::S3Client;
+use crate::support::s3::{S3Client, version_target};
 use crate::{wait_for, wait_for_slowly};
 
 /// The configuration of the bucket `photos`. The lifecycle rule matches no object.
@@ -48,7 +48,7 @@ fn count_chunk_files(site: &Site) -> usize {
     NAMES.iter().flat_map(|node| chunk_files(&site.cluster.path(&format!("{node}/chunks")))).count()
 }
 
-/// The credentials, context token, revision and watch cursor that were returned when the data was written.
+/// The credentials, context token, revision, watch cursor and version IDs that were returned when the data was written.
 pub(crate) struct Dataset(pub(crate) Json);
 
 impl Dataset {
@@ -69,6 +69,7 @@ impl Dataset {
             "cart_context": http.get("/v1/kv/default/cart").context(),
             "alice_etag": http.get("/v1/kv/names.cas/alice").header("etag"),
             "cursor": checkpoint["cursor"],
+            "versions": write_versions(site),
         }))
     }
 
@@ -78,6 +79,10 @@ impl Dataset {
         assert_settings(site);
         assert_objects(site);
         assert_dynamodb_tables(&site.dynamodb());
+        // Release 0.4.0 had no versions.
+        for (target, content) in self.0["versions"].as_object().into_iter().flatten() {
+            assert_shows(site, target, &[content.as_str().expect("expected the content of a version")]);
+        }
 
         let shop = S3Client::new(site.s3.http.address, &self.0["shop_key"]);
         shop.request("GET", "/photos/tiny", None, &[]).expect(200);
@@ -151,6 +156,20 @@ pub(crate) fn assert_writable(site: &Site) {
     assert_shows(site, "/photos/large", &["replaced"]);
     site.run("put k later --table latest --sibling");
     assert_eq!(site.run("get k --table latest").text(), "later");
+}
+
+/// Writes an object with two rows, a pending version and a delete marker. Returns the content of each version by its
+/// request target.
+fn write_versions(site: &Site) -> Json {
+    site.put_object("history/plan", b"first");
+    site.s3.create_versioned("history");
+    let mut versions = json!({ "/history/plan?versionId=null": "first" });
+    for content in ["second", "third"] {
+        let response = site.s3.request("PUT", "/history/plan", None, content.as_bytes()).expect(200);
+        versions[version_target("/history/plan", &response)] = content.into();
+    }
+    site.delete_object("history/plan");
+    versions
 }
 
 fn write_items(site: &Site) {

@@ -61,7 +61,7 @@ pub(crate) async fn complete(request: &S3Request) -> S3Result<Response> {
     let objects = request.objects();
     let condition = write_condition(&request.headers)?;
     let completion = objects.complete(upload, &condition, &selected, |parts| digest(parts).map_err(io::Error::other));
-    let stored = completion.await.map_err(to_upload_error(id))?;
+    let stored = Box::pin(completion).await.map_err(to_upload_error(id))?;
     let checksum = Checksum::of(&stored.labels);
     let mut xml = XmlWriter::new("CompleteMultipartUploadResult");
     xml.text("Bucket", request.bucket().as_str());

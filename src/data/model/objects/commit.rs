@@ -469,12 +469,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Fails if the condition is [`ObjectCondition::AbsentSince`], and the object has had such a delete.
     async fn check_not_deleted(&self, commit: &Commit<'_>, found: &GetReply, head: &Head) -> Result<(), StoreError<I>> {
         let ObjectCondition::AbsentSince(deletes) = *commit.condition else { return Ok(()) };
-        let is_deleted = match head.current_id() {
-            Some(id) => deletes.contains(id.revision(), self.items.now()),
-            None => {
-                let address = manifest_address(commit.bucket, commit.name);
-                Box::pin(self.recent_delete_of(&address, found, deletes)).await?.is_some()
-            }
+        let is_deleted = if let Some(id) = head.current_id() {
+            deletes.contains(id.revision(), self.items.now())
+        } else {
+            let address = manifest_address(commit.bucket, commit.name);
+            Box::pin(self.recent_delete_of(&address, found, deletes)).await?.is_some()
         };
         if is_deleted { Err(ObjectError::ConditionFailed(commit.condition.clone())) } else { Ok(()) }
     }

@@ -287,7 +287,9 @@ impl PartitionBackup<'_> {
                     None => self.keep(&old.expect("the version was compared with this entry")),
                     Some(Ok(entry)) => self.store(old.as_ref(), entry).await?,
                     Some(Err(error)) => {
-                        old.iter().for_each(|old| self.base.discard(old));
+                        if let Some(old) = &old {
+                            self.base.discard(old);
+                        }
                         let was_current = pending.previous.as_ref().is_some_and(|old| old.entry.role.version() == id);
                         self.leave_out(&pending.address, Some(id.to_string()), old.is_none() && !was_current, &error);
                     }

@@ -15,6 +15,7 @@ use quorate_protocol::replica::stripe_position;
 use quorate_protocol::types::{
     Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, Expiry, OBJECT_GC_TABLE, TableName, WallTime,
 };
+use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
 use serde::{Deserialize, Serialize};
 
@@ -136,7 +137,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             let record = self.decode_record(&address, &found).ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
             let value = record::encode(&BucketRecord { versioning: Versioning::Enabled, ..record });
             // The write time is the bucket's generation, to which its configuration refers.
-            let preserved_time = found.versions.first().map(|version| version.write_time());
+            let preserved_time = found.versions.first().map(Version::write_time);
             let change = Change::Put { value, expires_at: Expiry::NEVER, preserved_time };
             match target.write_if(if_unchanged(&found)?, change).await? {
                 TargetWrite::ConditionFailed(current) => found = current,
