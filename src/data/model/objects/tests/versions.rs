@@ -440,6 +440,18 @@ fn versions_are_deleted_on_a_full_disk() {
 }
 
 #[test]
+fn unavailable_row_fails_only_the_requests_that_need_it() {
+    let fixture = Fixture::versioned();
+    let ids = [0, 1, 2].map(|seed| fixture.add(9, seed));
+    let make_unreadable = |id| fixture.memory.set_unreadable(Some(row_address(&fixture.bucket, &object_name("a"), id)));
+    make_unreadable(ids[0]);
+    assert!(matches!(poll_once(fixture.open_id(ids[0])), Err(ObjectError::Store(_))));
+    make_unreadable(ids[1]);
+    assert!(matches!(poll_once(fixture.put_if(ObjectCondition::None, 9, 3)), Err(ObjectError::Store(_))));
+    assert_eq!(fixture.get("a").unwrap(), bytes(9, 2));
+}
+
+#[test]
 fn undecodable_row_is_never_skipped_and_its_id_deletes_it() {
     let fixture = Fixture::versioned();
     let ids = [0, 1, 2, 3].map(|seed| fixture.add(SIZE, seed));
