@@ -201,18 +201,21 @@ fn long_history_is_backed_up_incrementally_and_survives_a_lost_index() {
 fn restore_into_a_live_bucket_destroys_no_version_and_can_be_repeated() {
     let site = Site::small();
     let repository = Repository::local();
+    site.put_object("docs/old", b"null");
     let docs = Bucket::versioned(&site, "docs");
     let pruned = docs.put("changed", b"1");
     docs.fill("changed: 2; deleted: 1; rewritten: - 1; shortened: 1; undeleted: 1");
     let destroyed = [("shortened", docs.put("shortened", b"2")), ("undeleted", docs.put("undeleted", b"-"))];
     site.create(&repository);
-    for (key, id) in destroyed.into_iter().chain([("changed", pruned)]) {
+    for (key, id) in destroyed.into_iter().chain([("changed", pruned), ("old", VersionId::NULL)]) {
         docs.destroy(key, id);
     }
-    docs.fill("added: 1; changed: 3; deleted: -; rewritten: 2");
+    docs.fill("added: 1; changed: 3; deleted: -; old: 1; rewritten: 2");
 
-    let skipped = "added: 1; changed: 3 2 1; deleted: 1 - 1; rewritten: 2 - 1; shortened: 1; undeleted: 1";
-    let replaced = "added: - 1; changed: 2 3 2 1; deleted: 1 - 1; rewritten: - 2 - 1; shortened: 2 1; undeleted: - 1";
+    let skipped = "added: 1; changed: 3 2 1; deleted: 1 - 1; old: 1 null; rewritten: 2 - 1; shortened: 1; \
+                   undeleted: 1";
+    let replaced = "added: - 1; changed: 2 3 2 1; deleted: 1 - 1; old: null 1 null; rewritten: - 2 - 1; \
+                    shortened: 2 1; undeleted: - 1";
     for (options, expected) in [("skip", skipped), ("replace --delete-others", replaced)] {
         site.restore(&repository, &format!("latest --existing {options}"));
         assert_eq!(docs.summary(), expected);

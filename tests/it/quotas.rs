@@ -8,7 +8,7 @@ use quorate_model::registers::LEASE_RANGE;
 use quorate_protocol::types::Address;
 use serde_json::{Value as Json, json};
 
-use crate::support::backup::{Repository, Site};
+use crate::support::backup::{Repository, Site, elements};
 use crate::support::cluster::runtime;
 use crate::support::http::{HttpClient, HttpResponse};
 use crate::support::s3::version_target;
@@ -353,7 +353,12 @@ fn versions_and_markers_count_toward_a_quota_until_deleted_by_id() {
         if metrics.contains(&gauge) { Ok(()) } else { Err(metrics) }
     });
 
-    versions.push(version_target("/photos/a", &send("DELETE", "/photos/a").expect(204)));
+    // The entries run concurrently, and only one of their markers hides an object.
+    let entries = format!("<Delete>{}</Delete>", "<Object><Key>a</Key></Object>".repeat(8));
+    let results = site.s3.request("POST", "/photos?delete=", None, entries.as_bytes()).expect(200).body;
+    let markers = elements(&results, "DeleteMarkerVersionId");
+    assert_eq!((markers.len(), elements(&results, "Code")), (1, vec!["QuotaExceeded".to_owned(); 7]));
+    versions.push(format!("/photos/a?versionId={}", markers[0]));
     for (method, target) in [("PUT", "/photos/a"), ("DELETE", "/photos/a"), ("DELETE", "/photos/absent")] {
         assert!(send(method, target).expect(403).to_string().contains("QuotaExceeded"));
     }
@@ -363,6 +368,11 @@ fn versions_and_markers_count_toward_a_quota_until_deleted_by_id() {
         send("DELETE", version).expect(204);
     }
     wait_for_usage(&site, |usage| usage == 0);
+
+    site.run("quota set bucket:photos 10KiB");
+    let empty = format!("/photos/{}", "n".repeat(1000));
+    let stored = (0..20).filter(|_| send("PUT", &empty).status == 200).count();
+    assert_eq!(stored, 10 * KIB / (MANIFEST_BYTES_MIN + 1000));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::error::{S3Result, invalid_argument, no_such_upload, s3_error, to_s3_e
 use crate::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length, set_source_version};
 use crate::request::{BodyStream, S3Request};
 use crate::response::{self, set_etag, set_header};
-use crate::transfer::storage_quota::UploadSpace;
+use crate::transfer::storage_quota::{UploadSpace, declared_size};
 use crate::xml_writer::XmlWriter;
 
 const COPY_RANGE: &str = "x-amz-copy-source-range";
@@ -67,7 +67,7 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
     labels.tags = parse_tags(request)?;
     let target = (request.bucket(), request.key());
     acl::check_new_object(request).await?;
-    UploadSpace::reserve(request, 0).await?;
+    UploadSpace::for_object(request, &labels, 0).await?;
     let id = request.objects().create_upload(target, labels, mode.clone()).await.map_err(to_s3_error)?;
     let mut xml = XmlWriter::new("InitiateMultipartUploadResult");
     xml.text("Bucket", request.bucket().as_str()).text("Key", request.key().as_str()).text("UploadId", &format_id(id));
@@ -105,7 +105,7 @@ pub(super) async fn put_part(request: &S3Request) -> S3Result<Response> {
         let found = declared.unwrap_or("none");
         return Err(s3_error!(InvalidRequest, "the upload needs a {algorithm} checksum, but the part has {found}"));
     }
-    let space = UploadSpace::for_body(request).await?;
+    let space = UploadSpace::reserve(request, declared_size(request)).await?;
     let part = store_part(request, &upload, number, space.wrap(request.take_body()), expected).await?;
     let mut response = response::empty(StatusCode::OK);
     set_etag(response.headers_mut(), &part.etag);

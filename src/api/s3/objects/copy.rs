@@ -114,7 +114,7 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
         && [ObjectCondition::None, ObjectCondition::Present, ObjectCondition::ETag(etag.clone())].contains(&condition);
     let condition =
         if is_guarded { ObjectCondition::Unchanged(etag.clone(), old_labels.clone().into()) } else { condition };
-    let _space = UploadSpace::reserve(request, size).await?;
+    let _space = UploadSpace::for_object(request, &labels, size).await?;
     let body = hasher.wrap(body_stream(request.caller.clone(), source, 0..size));
     let stored = match request.objects().put(target, &condition, labels, body, || hasher.finish(&expected)).await {
         Err(ObjectError::ConditionFailed(_)) if is_guarded => Err(ObjectError::Contended),

@@ -16,7 +16,7 @@ use crate::buckets::versioning;
 use crate::error::{S3ErrorCode, S3Result, to_s3_error};
 use crate::request::S3Request;
 use crate::response;
-use crate::transfer::storage_quota::{admit_delete, admit_marker};
+use crate::transfer::storage_quota::{add_marker, admit_delete};
 use crate::xml::{XmlElement, malformed};
 use crate::xml_writer::XmlWriter;
 
@@ -54,11 +54,12 @@ impl DeleteTarget {
             let deleted = Box::pin(objects.delete_version((request.bucket(), name), id, condition));
             return deleted.await.map_err(to_s3_error);
         }
-        if request.bucket_meter().is_some() && is_versioned().await? {
-            Box::pin(admit_marker(request, name, condition)).await?;
-        } else {
-            admit_delete(request, name, None, condition).await?;
+        if let Some(meter) = request.bucket_meter()
+            && is_versioned().await?
+        {
+            return Box::pin(add_marker(request, meter, &objects, name, condition)).await;
         }
+        admit_delete(request, name, None, condition).await?;
         objects.delete(request.bucket(), name, condition).await.map_err(to_s3_error)
     }
 }

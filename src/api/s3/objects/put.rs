@@ -10,7 +10,7 @@ use crate::checksum::{BodyHasher, Checksum, TYPE_HEADER, parse_algorithm};
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::request::{S3Request, header_text};
 use crate::response::{self, set_etag, set_header, url_encode};
-use crate::transfer::storage_quota::UploadSpace;
+use crate::transfer::storage_quota::{UploadSpace, declared_size};
 use crate::xml_writer::XmlWriter;
 
 /// Refuses an upload without a declared body, which HTTP would treat as empty.
@@ -77,7 +77,7 @@ async fn store(request: &S3Request) -> S3Result<HeaderMap> {
     let hasher =
         BodyHasher::with_algorithms(&expected, expected.algorithm().or(parse_algorithm(&request.headers)?).as_slice());
     acl::check_new_object(request).await?;
-    let space = UploadSpace::for_body(request).await?;
+    let space = UploadSpace::for_object(request, &labels, declared_size(request)).await?;
     let target = (request.bucket(), request.key());
     let body = hasher.wrap(space.wrap(request.take_body()));
     let mut sent_etag = String::new();

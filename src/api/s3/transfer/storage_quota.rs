@@ -9,8 +9,10 @@ use std::time::Duration;
 use axum::response::Response;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
-use quorate_frontend::{StorageMeter, StorageReservation};
-use quorate_model::objects::{MANIFEST_BYTES_MIN, ObjectCondition, ObjectName, VersionId};
+use quorate_frontend::{NodeItemStore, StorageMeter, StorageReservation};
+use quorate_model::objects::{
+    Deletion, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectStore, VersionId, manifest_bytes,
+};
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error, to_s3_error};
@@ -40,10 +42,9 @@ impl UploadSpace {
         }
     }
 
-    /// Reserves the size that the request declares for its body.
-    pub(crate) async fn for_body(request: &S3Request) -> S3Result<Self> {
-        let declared = request.header("x-amz-decoded-content-length").or(request.header("content-length"));
-        Self::reserve(request, declared.and_then(|size| size.parse().ok()).unwrap_or(0)).await
+    /// Reserves the space of a new object of `size` bytes under the request's key.
+    pub(crate) async fn for_object(request: &S3Request, labels: &ObjectLabels, size: u64) -> S3Result<Self> {
+        Self::reserve(request, size.max(manifest_bytes(request.key().as_str(), labels))).await
     }
 
     /// Returns a body that reserves any further bytes as they arrive, because a form or a chunked body has no size.
@@ -57,6 +58,12 @@ impl UploadSpace {
             Ok(bytes)
         }))
     }
+}
+
+/// Returns the size that a request declares for its body, or zero.
+pub(crate) fn declared_size(request: &S3Request) -> u64 {
+    let declared = request.header("x-amz-decoded-content-length").or(request.header("content-length"));
+    declared.and_then(|size| size.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the error of an upload that does not fit. A retry may have lost its space to its own first attempt.
@@ -133,13 +140,30 @@ pub(crate) async fn admit_delete(
     meter.require_room(0).map_err(quota_error)
 }
 
-/// Admits a delete marker. One that hides an object is always admitted, and there is at most one of those per version.
-/// Any other needs space like an upload.
-pub(crate) async fn admit_marker(request: &S3Request, name: &ObjectName, condition: &ObjectCondition) -> S3Result<()> {
-    if request.objects().would_delete((request.bucket(), name), None, condition).await.map_err(to_s3_error)? {
-        return Ok(());
+/// Adds a delete marker to a bucket with a quota. One that hides an object needs no space, because there is at most one
+/// of those per version.
+pub(crate) async fn add_marker(
+    request: &S3Request,
+    meter: Arc<StorageMeter>,
+    objects: &ObjectStore<NodeItemStore>,
+    name: &ObjectName,
+    condition: &ObjectCondition,
+) -> S3Result<Deletion> {
+    let space = StorageReservation::new(meter, manifest_bytes(name.as_str(), &ObjectLabels::default()));
+    if space.is_err() {
+        admit_delete(request, name, None, condition).await?;
     }
-    UploadSpace::reserve(request, (MANIFEST_BYTES_MIN + name.as_str().len()) as u64).await.map(drop)
+    match space {
+        Err(refusal) if *condition == ObjectCondition::Absent => Err(quota_error(refusal)),
+        Err(refusal) if *condition == ObjectCondition::None => {
+            match objects.delete(request.bucket(), name, &ObjectCondition::Present).await {
+                Err(ObjectError::NoSuchObject(..) | ObjectError::ConditionFailed(_)) => Err(quota_error(refusal)),
+                deleted => deleted.map_err(to_s3_error),
+            }
+        }
+        // Every other condition requires an object.
+        _ => objects.delete(request.bucket(), name, condition).await.map_err(to_s3_error),
+    }
 }
 
 /// Converts the refusal by a quota. `QuotaExceeded` with status 403 is the code of Ceph, which SDKs do not retry.

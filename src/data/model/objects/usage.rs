@@ -19,6 +19,15 @@ pub const MANIFEST_BYTES_MIN: usize = Overhead::RECORD_BYTES + 128;
 /// The approximate size of the record of a part, with its address and checksums.
 const PART_RECORD_BYTES: usize = Overhead::RECORD_BYTES + 200;
 
+/// Returns the bytes that a version or an upload counts at least. Otherwise a bucket could hold any number of empty
+/// objects.
+#[must_use]
+pub fn manifest_bytes(name: &str, labels: &ObjectLabels) -> u64 {
+    let pairs = labels.headers.iter().chain(&labels.metadata).chain(&labels.tags);
+    let label_bytes: usize = pairs.map(|(name, value)| name.len() + value.len()).sum();
+    (MANIFEST_BYTES_MIN + name.len() + label_bytes) as u64
+}
+
 /// Returns the bytes that a bucket gains if `value` is stored at `address` in the table of manifests. The bytes of a
 /// multipart object already count as parts.
 #[must_use]
@@ -59,12 +68,9 @@ impl UsagePass {
         }
     }
 
-    /// Counts a version or a multipart upload of `size` bytes. It counts at least as much as its manifest, or a bucket
-    /// could hold any number of empty objects.
+    /// Counts a version or a multipart upload of `size` bytes.
     fn add(&mut self, name: &str, labels: &ObjectLabels, size: u64) {
-        let pairs = labels.headers.iter().chain(&labels.metadata).chain(&labels.tags);
-        let label_bytes: usize = pairs.map(|(name, value)| name.len() + value.len()).sum();
-        let manifest = (MANIFEST_BYTES_MIN + name.len() + label_bytes) as u64;
+        let manifest = manifest_bytes(name, labels);
         self.quota_bytes = self.quota_bytes.saturating_add(size.max(manifest));
         self.overhead += size.min(manifest);
     }

@@ -231,8 +231,8 @@ impl<'a> ObjectWriter<'a> {
     /// Adds or repairs the version with the saved ID. This does not change which version is the `current` one.
     async fn write_in_history(&self, current: VersionId) -> Result<EntryOutcome> {
         let likeness = match self.objects.read_version(self.object(), Some(self.id)).await {
-            // An unversioned object has no place among the versions that the cluster has.
-            Ok(None) if self.id > current || self.writer.entry.role == EntryRole::Whole => {
+            // The object of an unversioned bucket has no place among the versions that the cluster has.
+            Ok(None) if self.id > current || self.writer.target.saved_versioning == Versioning::Disabled => {
                 return Ok(EntryOutcome::Skipped);
             }
             Ok(None) => {
