@@ -9,6 +9,7 @@ use core::fmt;
 
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_model::feed::FeedBug;
+use quorate_model::objects::VersionBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
@@ -26,6 +27,8 @@ pub enum SimBug {
     DynamoDb(DynamoDbBug),
     /// A bug in the reader of the change feed.
     Feed(FeedBug),
+    /// A bug in the versions of objects.
+    Version(VersionBug),
     /// A node counts toward R although recovery dropped fsynced batches of a corrupt log. Violates I4 (unknown is not
     /// absent).
     IgnoreWalCorruption,
@@ -250,11 +253,17 @@ impl SimBug {
             .chain(in_protocol)
             .chain(in_dynamodb)
             .chain(in_feed.map(Self::Feed))
+            .chain(VersionBug::ALL.map(Self::Version))
     }
 
     /// Returns the bug to inject into the shards, if this is a shard bug.
     pub(crate) const fn shard_bug(self) -> Option<InjectedBug> {
         if let Self::Shard(bug) = self { Some(bug) } else { None }
+    }
+
+    /// Returns the bug to inject into object stores, if this is one.
+    pub(crate) const fn version_bug(self) -> Option<VersionBug> {
+        if let Self::Version(bug) = self { Some(bug) } else { None }
     }
 
     /// Returns the bug to inject into joins, if this is one.
@@ -271,6 +280,7 @@ impl fmt::Display for SimBug {
             Self::Join(bug) => write!(f, "{bug:?}"),
             Self::DynamoDb(bug) => write!(f, "{bug:?}"),
             Self::Feed(bug) => write!(f, "{bug:?}"),
+            Self::Version(bug) => write!(f, "{bug:?}"),
             other => write!(f, "{other:?}"),
         }
     }

@@ -26,6 +26,7 @@ use crate::checkers::history::{ClockRange, ItemHistory};
 use crate::checkers::oracle::Oracle;
 use crate::checkers::registers::ProposalOracle;
 use crate::checkers::snapshots::RegisterWrites;
+use crate::checkers::versions::VersionHistories;
 use crate::checkers::violation::{Checker, Violation};
 use crate::event::SimEvent;
 use crate::event_queue::EventQueue;
@@ -93,6 +94,7 @@ pub(crate) struct SimCluster {
     pub(crate) violation: Option<Violation>,
     pub(crate) client_history: ClientHistory,
     pub(crate) register_writes: RegisterWrites,
+    pub(crate) version_histories: VersionHistories,
     pub(crate) stats: SimStats,
     pub(crate) phase: RunPhase,
     pub(crate) recent_events: VecDeque<(u64, String)>,
@@ -176,6 +178,7 @@ impl SimCluster {
             violation: None,
             client_history: ClientHistory::default(),
             register_writes: RegisterWrites::default(),
+            version_histories: VersionHistories::default(),
             stats: SimStats::default(),
             phase: RunPhase::Load,
             recent_events: VecDeque::new(),

@@ -97,6 +97,7 @@ mod write_offs;
 
 pub use bugs::SimBug;
 pub use checkers::excuses::Excuse;
+pub use checkers::versions::VersionStats;
 pub use checkers::violation::{Checker, Violation};
 pub use chunk_files::FileOptions;
 pub use long_outages::OutageStage;
@@ -114,6 +115,7 @@ pub use workload::feed::options::{FeedOptions, FeedScript};
 pub use workload::http::{HttpOptions, IdStyle};
 pub use workload::models::options::{Model, ModelOptions};
 pub use workload::registers::options::RegisterOptions;
+pub use workload::versions::options::VersionOptions;
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};

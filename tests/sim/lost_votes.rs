@@ -30,6 +30,7 @@ fn is_suitable(options: &SimOptions) -> bool {
     let load = &options.load;
     let has_only_registers = load.operations == 0
         && load.object_clients == 0
+        && load.versions.clients == 0
         && load.models.models.is_empty()
         && load.dynamodb.duration_ms == 0;
     let has_clones = options.nemesis.kinds.contains(&Fault::CloneNode);

@@ -22,6 +22,7 @@ use crate::workload::feed::{self, options::FeedOptions};
 use crate::workload::http::HttpOptions;
 use crate::workload::models::{self, options::ModelOptions};
 use crate::workload::registers::{self, options::RegisterOptions};
+use crate::workload::versions::{self, options::VersionOptions};
 use crate::{delayed_attempts, healing};
 
 /// Memory for recent-writes logs that no run fills.
@@ -47,6 +48,8 @@ pub struct Overrides {
     pub dynamodb: bool,
     /// The scenario of those clients.
     pub dynamodb_scenario: Option<DynamoDbScenario>,
+    /// Whether all clients use versioned buckets.
+    pub versions: bool,
     /// Whether the run has HTTP clients, and faults that delay or strand their attempts.
     pub retries: bool,
     /// The number of clients that watch a table.
@@ -204,6 +207,8 @@ pub struct LoadOptions {
     pub models: ModelOptions,
     /// The clients of the DynamoDB API.
     pub dynamodb: DynamoDbOptions,
+    /// The clients of versioned buckets.
+    pub versions: VersionOptions,
     /// The clients that take and read snapshots.
     pub backups: BackupOptions,
 }
@@ -622,11 +627,10 @@ impl SimOptions {
             crate::long_outages::adjust_options(&mut options);
         }
         healing::adjust_options(&mut options);
-        if !overrides.models {
-            registers::options::adjust_options(&mut options, overrides);
-        }
+        registers::options::adjust_options(&mut options, overrides);
         models::options::adjust_options(&mut options, overrides);
         dynamodb::options::adjust_options(&mut options, overrides);
+        versions::options::adjust_options(&mut options, overrides);
         crate::lost_votes::adjust_options(&mut options, overrides);
         feed::options::adjust_options(&mut options, overrides);
         crate::workload::ordered::adjust_options(&mut options, overrides);
@@ -666,7 +670,8 @@ impl SimOptions {
     /// Returns whether any number of nodes may lose power. Linearizable items allow that under every durability, but a
     /// sole owner would stay unverified until an operator accepts the loss.
     pub(crate) fn tolerates_power_loss(&self) -> bool {
-        let has_only_registers = self.load.operations == 0 && self.load.object_clients == 0;
+        let has_only_registers =
+            self.load.operations == 0 && self.load.object_clients == 0 && self.load.versions.clients == 0;
         let has_partners = self.n > 1 && !self.nemesis.kinds.contains(&Fault::ShrinkCluster);
         self.durability == Durability::Sync || has_only_registers && has_partners
     }
@@ -766,6 +771,9 @@ impl SimOptions {
         self.feed.script = None;
         self.load.response_loss = 0;
         self.load.dynamodb.disable_faults();
+        self.load.versions.stalls = 0;
+        self.load.versions.write_stalls = 0;
+        self.load.versions.crashes = 0;
         self.load.backups.late_holds = 0;
         let network = &mut self.network;
         (network.loss, network.duplicate, network.reorder) = (0, 0, 0);
@@ -843,6 +851,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         registers: RegisterOptions::default(),
         models: ModelOptions::default(),
         dynamodb: DynamoDbOptions::default(),
+        versions: VersionOptions::default(),
         backups: BackupOptions::default(),
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::checkers::excuses::Excuse;
+use crate::checkers::versions::VersionStats;
 use crate::checkers::violation::Violation;
 use crate::long_outages::OutageStage;
 use crate::options::{Overrides, SimOptions};
@@ -82,6 +83,8 @@ pub struct SimStats {
     pub model_histories_cut_short: u64,
     /// The requests to the DynamoDB API that were checked.
     pub dynamodb: DynamoDbStats,
+    /// The calls on versioned buckets that were checked.
+    pub versions: VersionStats,
     /// The events of the watchers, and the audits of their mirrors.
     pub feed: FeedStats,
     /// The snapshots that were taken and checked.
@@ -356,6 +359,7 @@ impl SimStats {
         self.model_histories_cut_short += run.model_histories_cut_short;
         self.excuses.iter_mut().zip(run.excuses).for_each(|(total, count)| *total += count);
         self.dynamodb.add(&run.dynamodb);
+        self.versions.add(&run.versions);
         self.feed.add(&run.feed);
         self.backups.add(&run.backups);
         self.sites.add(&run.sites);
@@ -442,6 +446,7 @@ impl RunReport {
             models,
             dynamodb,
             dynamodb_scenario,
+            versions,
             retries,
             watchers,
             sites,
@@ -468,6 +473,7 @@ impl RunReport {
             (registers, " --registers"),
             (models, " --models"),
             (dynamodb, " --dynamodb"),
+            (versions, " --versions"),
             (retries, " --retries"),
             (chunk_files, " --chunk-files"),
             (touches, " --touches"),

@@ -11,6 +11,7 @@
 //!   Death      instead of that, a node dies for good and must be healed and excused (only seeds that heal)
 //! ```
 
+use quorate_model::objects::VersionBug;
 use quorate_protocol::version::JoinBug;
 
 use crate::bugs::SimBug;
@@ -34,6 +35,8 @@ use crate::workload::objects::ObjectWorkload;
 use crate::workload::ordered::OrderedScanner;
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
+use crate::workload::sessions::SessionKind;
+use crate::workload::versions::VersionWorkload;
 use crate::workload::{layout_changes, objects, requests, responses};
 use crate::{addresses, gossip, healing, links, nemesis, process, purge, upgrades, write_offs};
 
@@ -59,6 +62,7 @@ pub(crate) struct Simulation {
     register_workload: RegisterWorkload,
     model_workload: ModelWorkload,
     dynamodb_workload: DynamoDbWorkload,
+    version_workload: VersionWorkload,
     feed_workload: FeedWorkload,
     ordered_scanner: OrderedScanner,
     backup_workload: BackupWorkload,
@@ -76,12 +80,14 @@ pub(crate) struct Simulation {
 impl Simulation {
     pub(crate) fn new(options: SimOptions) -> Self {
         JoinBug::inject(options.bug.and_then(SimBug::join_bug));
+        VersionBug::inject(options.bug.and_then(SimBug::version_bug));
         Self {
             admins: AdminWorkload::new(&options),
             object_workload: ObjectWorkload::new(options.seed),
             register_workload: RegisterWorkload::new(&options),
             model_workload: ModelWorkload::new(options.seed),
             dynamodb_workload: DynamoDbWorkload::new(options.seed, &options.load.dynamodb),
+            version_workload: VersionWorkload::new(options.seed),
             feed_workload: FeedWorkload::default(),
             ordered_scanner: OrderedScanner::new(options.seed),
             backup_workload: BackupWorkload::default(),
@@ -108,6 +114,7 @@ impl Simulation {
         self.register_workload.start(&mut self.sim);
         self.model_workload.start(&mut self.sim);
         self.dynamodb_workload.start(&mut self.sim);
+        self.version_workload.start(&mut self.sim);
         self.feed_workload.start(&mut self.sim);
         self.backup_workload.start(&mut self.sim);
         self.site_script.start(&mut self.sim);
@@ -128,6 +135,7 @@ impl Simulation {
             self.register_workload.check_histories(&mut self.sim);
             self.model_workload.check_histories(&mut self.sim);
             self.dynamodb_workload.check_histories(&mut self.sim);
+            self.version_workload.check_histories(&mut self.sim);
         }
         self.sim.stats.black_box_runs = u64::from(black_box::is_within_tolerance(&self.sim));
         self.sim.stats.virtual_ms = self.sim.now / MS;
@@ -188,6 +196,9 @@ impl Simulation {
             SimEvent::Dial { route } => links::dial(sim, route),
             SimEvent::LinkIdle { route, epoch } => links::handle_idle_timeout(sim, route, epoch),
             SimEvent::Control(control_msg) => gossip::receive(sim, control_msg),
+            SimEvent::SessionStep { session } if sim.workload.sessions[session].kind == SessionKind::VersionClient => {
+                self.version_workload.step(sim);
+            }
             SimEvent::SessionStep { session } if sim.workload.sessions[session].kind.uses_objects() => {
                 self.object_workload.poll_session(sim, session);
             }
@@ -271,6 +282,17 @@ impl Simulation {
         }
     }
 
+    fn start_audits(&mut self) {
+        let sim = &mut self.sim;
+        schedule_audits(sim);
+        self.object_workload.start_audit(sim);
+        self.register_workload.start_audit(sim);
+        self.model_workload.start_audit(sim);
+        self.dynamodb_workload.start_audit(sim);
+        self.version_workload.start_audit(sim);
+        self.backup_workload.start_audit(sim);
+    }
+
     fn next_phase(&mut self) {
         let sim = &mut self.sim;
         gossip::check_total_rate(sim);
@@ -279,7 +301,8 @@ impl Simulation {
         }
         let is_busy = self.register_workload.is_busy(sim)
             || self.model_workload.is_busy(sim)
-            || self.dynamodb_workload.is_busy(sim);
+            || self.dynamodb_workload.is_busy(sim)
+            || self.version_workload.is_busy(sim);
         let after = match sim.phase {
             RunPhase::Load => {
                 let done = sim.workload.has_started(sim.options.load.operations) && sim.workload.operations.is_empty();
@@ -343,12 +366,7 @@ impl Simulation {
             }
             RunPhase::PowerLoss => {
                 sim.phase = RunPhase::Check;
-                schedule_audits(sim);
-                self.object_workload.start_audit(sim);
-                self.register_workload.start_audit(sim);
-                self.model_workload.start_audit(sim);
-                self.dynamodb_workload.start_audit(sim);
-                self.backup_workload.start_audit(sim);
+                self.start_audits();
                 50 * MS
             }
             RunPhase::Check if self.backup_workload.is_running() => 50 * MS,
@@ -376,7 +394,7 @@ impl Simulation {
             RunPhase::Check | RunPhase::Probe => 50 * MS,
             RunPhase::Done => return,
         };
-        sim.events.push(sim.now + after, SimEvent::NextPhase);
+        self.sim.events.push(self.sim.now + after, SimEvent::NextPhase);
     }
 }
 

@@ -19,7 +19,7 @@ use crate::workload::dynamodb::options::DynamoDbScenario;
 use crate::workload::feed::options::{FeedOptions, FeedScript, use_script};
 use crate::workload::http::{HttpOptions, IdStyle};
 use crate::workload::models::options::{Model, ModelOptions, add_clients};
-use crate::workload::{backups, dynamodb, registers};
+use crate::workload::{backups, dynamodb, registers, versions};
 
 /// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
 pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
@@ -113,6 +113,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             | DynamoDbBug::RepeatAnswersAtOnce),
         ) => transaction_scenario(options, bug),
         SimBug::DynamoDb(bug) => dynamodb_scenario(options, bug),
+        SimBug::Version(bug) => versions::options::expose(options, bug),
         SimBug::Feed(bug) => feed_scenario(options, bug),
         SimBug::Shard(InjectedBug::OnlyChangesLogged) => with_late_watchers(options),
         SimBug::CommitBeforeFileFsync

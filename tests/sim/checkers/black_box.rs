@@ -170,7 +170,7 @@ pub(crate) fn record_request(sim: &mut SimCluster, id: u64) {
         true => Context::default(),
         false => item
             .contexts
-            .get(&(operation.session, token.clone()))
+            .get(&(sim.workload.token_holder(operation.session), token.clone()))
             .expect("every context token comes from an earlier reply")
             .clone(),
     });
@@ -240,7 +240,7 @@ pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
                     write.acked = Some(sim.now / 1_000);
                     item.history.acknowledge(*handle, sim.now / 1_000);
                 }
-                item.contexts.insert((operation.session, reply.token), handle.context());
+                item.contexts.insert((sim.workload.token_holder(operation.session), reply.token), handle.context());
             }
         }
         (OperationKind::Get { item, .. }, Some(Kind::GetReply)) => {
@@ -287,7 +287,8 @@ fn check_read(sim: &mut SimCluster, id: u64, address: &Address, reply: Option<&G
     let began = operation.started_at / 1_000;
     let wall_clocks = operation.clock_range.earliest.as_millis()..=sim.clock_range().latest.as_millis();
     let read = Read { began, quorum: quorum(&sim.options, operation), values: Vec::new(), wall_clocks };
-    check_item(sim, &format_args!("operation {id}"), address, reply, read, Some(operation.session));
+    let holder = sim.workload.token_holder(operation.session);
+    check_item(sim, &format_args!("operation {id}"), address, reply, read, Some(holder));
 }
 
 /// Checks `read` with the values of `reply`, and remembers its context if it goes to a session.

@@ -19,6 +19,7 @@
 //! | `register_reads` | Checks of the reads of linearizable items that do without the proposer |
 //! | `registers` | Checks of the proposals and votes for linearizable items |
 //! | `snapshots` | Checks of I43 (a snapshot is one instant) and I44 (pins keep their data) |
+//! | `versions` | The check of I46 (versions are kept) against a list of versions |
 //! | `violation` | The description of a failed check |
 
 mod attempts;
@@ -38,4 +39,5 @@ pub(crate) mod oracle;
 pub(crate) mod register_reads;
 pub(crate) mod registers;
 pub(crate) mod snapshots;
+pub(crate) mod versions;
 pub(crate) mod violation;

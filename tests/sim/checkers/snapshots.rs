@@ -15,8 +15,8 @@ use quorate_protocol::wire::{Decision, GetReply, PinAddress, UpdateRequest};
 use quorate_shard::PINNED_LEASES_MAX;
 
 use super::black_box::{self, ClientHistory};
-use super::registers;
 use super::violation::Checker;
+use super::{registers, versions};
 use crate::cluster::SimCluster;
 use crate::process::PIN_LEASE;
 use crate::workload::backups::copy::Backup;
@@ -41,6 +41,7 @@ impl SnapshotStart {
 #[derive(Debug)]
 pub(crate) struct SnapshotWindow {
     start: SnapshotStart,
+    end: u64,
     latest_clock: u64,
     items: ClientHistory,
     registers: RegisterWrites,
@@ -50,7 +51,13 @@ impl SnapshotWindow {
     /// Ends the period, when the client has received the snapshot.
     pub(crate) fn close(sim: &SimCluster, start: SnapshotStart) -> Self {
         let latest_clock = sim.clock_range().latest.as_millis();
-        Self { start, latest_clock, items: sim.client_history.clone(), registers: sim.register_writes.clone() }
+        Self {
+            start,
+            end: sim.now,
+            latest_clock,
+            items: sim.client_history.clone(),
+            registers: sim.register_writes.clone(),
+        }
     }
 }
 
@@ -127,6 +134,7 @@ pub(crate) fn check_backup(sim: &mut SimCluster, mut window: SnapshotWindow, bac
     stats.items += backup.items.len() as u64;
     stats.reused_items += backup.reused_items;
     stats.objects += backup.objects;
+    versions::check_backup(sim, &(window.start.time..window.end), &backup.versions);
     let versions =
         backup.items.iter().flat_map(|(at, item)| item.reply.versions.iter().map(move |version| (at, version)));
     let write_times = versions.filter_map(|(address, version)| match address.table().is_linearizable() {

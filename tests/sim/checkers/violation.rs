@@ -122,6 +122,8 @@ pub enum Checker {
     /// Checker 38: healing keeps to its guards, overrides no administrator, and rebuilds a dead node's copies.
     /// Purging then resumes, and gives up no disk before its write-off.
     Healing,
+    /// Checker 39: the versions of an object are linearizable, keep their bytes, and leave nothing when deleted.
+    Versions,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -174,6 +176,7 @@ impl Checker {
             Self::Snapshots => "a snapshot shows all items as they were at one instant",
             Self::Pins => "a pin keeps its chunk files and its partitions, and every object in it has its bytes",
             Self::Healing => "healing keeps to its guards, overrides no administrator, and rebuilds lost copies",
+            Self::Versions => "the versions of an object are linearizable, keep their bytes, and leave no garbage",
             Self::Files => "a row that a crash could leave has all of its chunk files",
             Self::PauseLatency => "no request waits for a paused node, unless its client sent it there",
             Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",

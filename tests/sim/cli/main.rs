@@ -88,6 +88,9 @@ struct SimArgs {
     /// The load of --dynamodb: items, transactions, indexes, streams or transfers [default: derived from the seed].
     #[arg(long = "scenario", value_name = "NAME", requires = "dynamodb", value_parser = parse_scenario)]
     dynamodb_scenario: Option<DynamoDbScenario>,
+    /// Make all clients use versioned buckets [default: in some seeds].
+    #[arg(long, conflicts_with_all = ["detector", "registers", "models", "dynamodb", "retries", "watchers", "sites"])]
+    versions: bool,
     /// Make the clients use HTTP and retry whole calls, and add faults that delay attempts [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers"])]
     retries: bool,
@@ -154,6 +157,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         models,
         dynamodb,
         dynamodb_scenario,
+        versions,
         retries,
         watchers,
         sites,
@@ -176,6 +180,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         models,
         dynamodb,
         dynamodb_scenario,
+        versions,
         retries,
         watchers,
         sites,

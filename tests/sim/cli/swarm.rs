@@ -129,6 +129,7 @@ impl fmt::Display for SwarmSummary {
             stats.model_histories, stats.model_histories_cut_short
         )?;
         writeln!(f, "DynamoDB checkers: {:?}", stats.dynamodb)?;
+        writeln!(f, "version checker: {:?}", stats.versions)?;
         writeln!(f, "change feed checker: {:?}", stats.feed)?;
         writeln!(f, "snapshot checkers: {:?}", stats.backups)?;
         writeln!(f, "sites: {:?}", stats.sites)?;

@@ -19,6 +19,7 @@ use std::{fs, thread};
 
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_model::feed::FeedBug;
+use quorate_model::objects::VersionBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
@@ -122,7 +123,7 @@ const FIXED_SEEDS: std::ops::Range<u64> = 105..400;
 /// The number of fresh seeds per test run. They find common bugs; rare ones need `quorate-sim --soak`.
 const FRESH_SEED_COUNT: u64 = 100;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x1b23_1fe3_752d_d3be;
+const OPTIONS_HASH: u64 = 0x851a_dc33_f03d_0279;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -441,6 +442,7 @@ fn first_seeds_cover_each_feature() {
     reached("register clients", count(&|report| report.stats.register_replies > 50));
     reached("clients of the data models", count(&|report| report.stats.model_histories > 0));
     reached("clients of the DynamoDB API", count(&|report| report.options.load.dynamodb.clients > 0));
+    reached("versioned buckets", count(&|report| report.stats.versions.added > 10));
     reached("watchers", count(&|report| report.stats.feed.changes > 10));
     reached("snapshots under load", count(&|report| report.stats.backups.checked > 1));
     reached("liveness probes", count(&|report| report.stats.liveness_probes > 20));
@@ -655,6 +657,24 @@ fn i43_i44_snapshots_are_one_instant_under_faults() {
     let stats = stats.backups;
     assert!(runs > 20 && stats.checked > 200 && stats.failed_attempts > 20, "{runs} runs, {stats:?}");
     assert!(stats.reused_items > 1_000 && stats.objects > 20 && stats.totals > 5, "{stats:?}");
+}
+
+#[test]
+#[ignore = "check"]
+fn i46_versions_are_kept_under_faults() {
+    let overrides = Overrides { versions: true, ..Overrides::default() };
+    let reports = parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides));
+    assert_eq!(run(0, &overrides).hash, reports[0].hash, "the run is not deterministic");
+    let mut stats = SimStats::default();
+    for report in &reports {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    let stats = stats.versions;
+    assert!(stats.added > 500 && stats.removed > 500 && stats.reads > 2_000, "{stats:?}");
+    let features =
+        [stats.unversioned, stats.tagged, stats.refused, stats.unknown, stats.retried, stats.expired, stats.saved];
+    assert!(features.iter().all(|count| *count > 20), "{stats:?}");
 }
 
 /// Each seed impairs the first owner in another way.
@@ -922,6 +942,31 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::IgnoreExistingCells, &[Checker::Rows], 0, 60),
     (SimBug::UpdateAnyRevision, &[Checker::Updates], 0, 60),
     (SimBug::LockAnyRevision, &[Checker::Locks], 0, 60),
+    // I46 (versions are kept).
+    (SimBug::Version(VersionBug::DeleteBypassesHead), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::NoSettle), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::NoSecondHeadRead), &[Checker::Versions], 1, 100),
+    (SimBug::Version(VersionBug::SettleAnyRevision), &[Checker::Versions], 2, 100),
+    (SimBug::Version(VersionBug::MarkerDropsVersion), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::SupersedeVersionedPut), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::PromotionRemovesRow), &[Checker::Versions], 1, 100),
+    (SimBug::Version(VersionBug::RowBeforeHead), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::IgnorePendingChange), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::CollectByHeadOnly), &[Checker::Versions], 1, 100),
+    (SimBug::Version(VersionBug::CollectCompletedUpload), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::CollectWithoutFence), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::BumpChangesId), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::KeepUploadOfDeleted), &[Checker::Versions], 4, 100),
+    (SimBug::Version(VersionBug::KeepUploadOfRow), &[Checker::Versions], 5, 100),
+    (SimBug::Version(VersionBug::IgnoreBucketFlag), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::IgnoreVersionedHead), &[Checker::Versions], 12, 100),
+    (SimBug::Version(VersionBug::EnableChangesGeneration), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::SmallHeadLimit), &[Checker::Bounds], 0, 100),
+    (SimBug::Version(VersionBug::TagsDropPending), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::ExpireWithoutSettling), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::ExpireAfterEdit), &[Checker::Versions], 20, 200),
+    (SimBug::Version(VersionBug::ListPrefixOfMarkers), &[Checker::Versions], 1, 100),
+    (SimBug::Version(VersionBug::DeleteNeedsSpace), &[Checker::Versions], 0, 100),
     // Linearizable items.
     (SimBug::Shard(InjectedBug::AcceptBelowPromise), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::KeepOwnBase), &[Checker::Consensus], 1, 60),

@@ -13,6 +13,7 @@
 //! | `item_store` | The `ItemStore` on which the production code of the data models runs |
 //! | `models` | Clients of records, sets, rows, updates and locks |
 //! | `objects` | Object operations and garbage collection, using the production code |
+//! | `versions` | Clients of versioned buckets, with object GC and lifecycle rules |
 //! | `dynamodb` | Clients of the DynamoDB API, and the production code that serves them |
 //! | `feed` | Watchers of the change feed, and faults of the feed logs |
 //! | `ordered` | Scans of ordered tables, using the production code |
@@ -37,3 +38,4 @@ pub(crate) mod requests;
 pub(crate) mod responses;
 pub(crate) mod sessions;
 pub(crate) mod touches;
+pub(crate) mod versions;

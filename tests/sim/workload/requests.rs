@@ -170,6 +170,7 @@ fn next_operation(sim: &mut SimCluster, session_idx: usize, session_kind: Sessio
         | SessionKind::RangeReader
         | SessionKind::Auditor
         | SessionKind::ModelClient
+        | SessionKind::VersionClient
         | SessionKind::Gateway
         | SessionKind::ObjectClient
         | SessionKind::ObjectGc => OperationKind::Get { item, r: 0 },
@@ -300,7 +301,7 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
     let load = &sim.options.load;
     let budget = match session_kind {
         SessionKind::Auditor => 2_000,
-        SessionKind::ModelClient if sim.phase == RunPhase::Check => 2_000,
+        SessionKind::ModelClient | SessionKind::VersionClient if sim.phase == RunPhase::Check => 2_000,
         _ => sim.workload.rng.between(load.budget_ms_min, load.budget_ms_max),
     };
     let required = match &op_kind {
@@ -498,7 +499,7 @@ pub(crate) fn schedule_next_step(sim: &mut SimCluster, session_idx: usize) {
     }
     sim.workload.sessions[session_idx].busy = false;
     let limit = match sim.workload.sessions[session_idx].kind {
-        SessionKind::Auditor | SessionKind::ObjectClient | SessionKind::ObjectGc => 1,
+        kind if kind == SessionKind::Auditor || kind.uses_objects() => 1,
         kind if kind.uses_models() || sim.workload.sessions[session_idx].follow_ups.is_some() => 1,
         _ => sim.options.load.think_us_max,
     };

@@ -48,6 +48,8 @@ pub(crate) enum SessionKind {
     ObjectClient,
     /// A simulated client that garbage-collects the chunks of replaced objects and abandoned uploads.
     ObjectGc,
+    /// One of the sessions that carry the requests for versioned buckets.
+    VersionClient,
     /// A simulated client of records, sets, rows, updates or locks.
     ModelClient,
     /// A node's HTTP or S3 API, which runs one attempt of a call and sends all its requests to that node.
@@ -82,7 +84,7 @@ pub(crate) struct WorkloadSession {
 impl SessionKind {
     /// Returns whether this kind of simulated client uses the S3-style object store.
     pub(crate) const fn uses_objects(self) -> bool {
-        matches!(self, Self::ObjectClient | Self::ObjectGc)
+        matches!(self, Self::ObjectClient | Self::ObjectGc | Self::VersionClient)
     }
 
     /// Returns whether the model workload runs sessions of this kind.
@@ -257,6 +259,11 @@ impl Workload {
         if let Some(request) = self.sessions[session].store_request.take() {
             request.complete(response);
         }
+    }
+
+    /// Returns the ID under which a session's context tokens are kept. The sessions for versioned buckets share one.
+    pub(crate) fn token_holder(&self, session: usize) -> usize {
+        if self.sessions[session].kind == SessionKind::VersionClient { usize::MAX } else { session }
     }
 
     /// Adds a session and returns its index.

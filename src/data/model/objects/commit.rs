@@ -35,6 +35,7 @@ use super::read::manifest_address;
 use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, revision_of};
 use super::upload::upload_address;
 use super::versions::head::Head;
+use super::versions::injected_bug::{VersionBug, has_bug};
 use super::versions::{ObjectVersion, VersionId, Versioning};
 use crate::registers::{RecentDeletes, RegisterStore};
 
@@ -355,6 +356,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         let address = manifest_address(bucket, name);
         let head = self.skip_undecodable(&address, Head::of(found)).unwrap_or_default();
         commit.is_versioned |= head.is_versioned;
+        if has_bug(VersionBug::IgnoreVersionedHead) && commit.record.is_some() {
+            commit.is_versioned = commit.record.is_some_and(|record| record.versioning == Versioning::Enabled);
+        }
         commit.has_confirmed_bucket = false;
         if commit.is_versioned {
             return Ok(None);
@@ -381,6 +385,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         released.transpose()?;
         let is_absent = new.is_none() && !exists;
         match record? {
+            Some(_) if has_bug(VersionBug::IgnoreBucketFlag) => {}
             Some((record, _)) => {
                 commit.learn(record);
                 commit.has_confirmed_bucket = exists && !commit.is_versioned;
@@ -425,6 +430,9 @@ impl<I: RegisterStore> ObjectStore<I> {
                 continue;
             }
             match target.write_if(Condition::Revision(revision), commit.change(head)).await? {
+                TargetWrite::ConditionFailed(_) if has_bug(VersionBug::SupersedeVersionedPut) => {
+                    return Ok(CommitOutcome::Superseded);
+                }
                 TargetWrite::ConditionFailed(current) => found = current,
                 decided => return condition.outcome(&decided, commit),
             }
@@ -496,6 +504,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let (upload, chunks) = match manifest.content {
             ManifestContent::Inline(_) => return Ok(()),
             ManifestContent::Extent(id) => (id, Extent { id, size: manifest.size }.chunks()),
+            ManifestContent::Multipart { upload, .. } if has_bug(VersionBug::KeepUploadOfDeleted) => (upload, 0),
             ManifestContent::Multipart { upload, .. } => {
                 // The completion may have left its upload record, which would allow a second completion.
                 self.delete_register(upload_address(bucket, name, upload)).await?;

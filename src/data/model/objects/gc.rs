@@ -19,6 +19,7 @@ use super::read::manifest_address;
 use super::store::{CasResult, ObjectStore, StoreError, if_unchanged, with_sort_key};
 use super::upload::{FIRST_PART, Upload, part_address, part_list_address, parts_table_address, upload_address};
 use super::versions::head::Head;
+use super::versions::injected_bug::{VersionBug, has_bug};
 use crate::registers::RegisterStore;
 
 /// The number of GC records that a pass processes concurrently. Each takes several round trips, so a bucket of small
@@ -199,12 +200,15 @@ impl<I: RegisterStore> ObjectStore<I> {
         let name = ObjectName::new(&gc_record.name)?;
         let address = manifest_address(bucket, &name);
         let found = self.read(address.clone()).await?;
-        if self
-            .find_reference((bucket, &name), Head::of(&found)?, gc_record.upload, gc_record.versions)
-            .await?
-            .is_none()
-        {
+        let head = Head::of(&found)?;
+        if has_bug(VersionBug::CollectByHeadOnly) && !head.versions().any(|kept| kept.references(gc_record.upload)) {
             return Ok(GcAction::Collect);
+        }
+        if self.find_reference((bucket, &name), head, gc_record.upload, gc_record.versions).await?.is_none() {
+            return Ok(GcAction::Collect);
+        }
+        if has_bug(VersionBug::CollectWithoutFence) {
+            return Ok(GcAction::Keep);
         }
         // The replacing write must not apply after its GC record is gone.
         Ok(match self.bump_head(address, &found).await? {
@@ -221,6 +225,13 @@ impl<I: RegisterStore> ObjectStore<I> {
             // A new GC record takes the place of this one.
             self.abandon(bucket, &upload, address, &found).await?;
             return Ok(GcAction::Keep);
+        }
+        if has_bug(VersionBug::CollectCompletedUpload)
+            && let head = Head::of(&self.read(manifest_address(bucket, &name)).await?)?
+            && head.is_versioned
+            && head.manifest().and_then(Manifest::upload) != Some(gc_record.upload)
+        {
+            return Ok(GcAction::Collect);
         }
         if let Some(manifest) = self.fence_manifest((bucket, &name), gc_record.upload, gc_record.versions).await? {
             return Ok(GcAction::Trim(manifest.into()));
@@ -257,6 +268,9 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Like [`Self::bump_revision`], for a head. Its current version keeps its ID.
     async fn bump_head(&self, address: Address, found: &GetReply) -> Result<CasResult, StoreError<I>> {
         let head = Head::of(found)?;
+        if has_bug(VersionBug::BumpChangesId) {
+            return self.bump_revision(address, found).await;
+        }
         if !head.is_versioned {
             return self.bump_revision(address, found).await;
         }

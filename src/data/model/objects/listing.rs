@@ -28,6 +28,7 @@ use super::record::FormatError;
 use super::store::{ObjectStore, StoreError, store_error, successor, with_sort_key};
 use super::upload::{FIRST_NAME, first_manifest_address};
 use super::versions::head::{Head, HeadStart};
+use super::versions::injected_bug::{VersionBug, has_bug};
 use crate::item_store::{QuorumOptions, REREADS_MAX};
 use crate::registers::RegisterStore;
 
@@ -204,6 +205,9 @@ impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
                 let mut object = self.resolve(&sort, item, &mut gets).await?;
                 let group = self.group_of(&sort);
                 if let Some(group) = &group {
+                    if has_bug(VersionBug::ListPrefixOfMarkers) && object.is_none() {
+                        self.page.common_prefixes.push(String::from_utf8_lossy(group).into_owned());
+                    }
                     if object.is_none() {
                         object = self.search(group, sort).await?;
                     }

@@ -89,6 +89,7 @@ pub use tags::{TagError, validate_tag};
 pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, first_manifest_address};
 pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
 pub use usage::{MANIFEST_BYTES_MIN, added_bytes, manifest_bytes};
+pub use versions::injected_bug::VersionBug;
 pub use versions::listing::{ListedVersion, VersionListing};
 pub use versions::rows::VersionReader;
 pub(crate) use versions::turns::WriteTurns;

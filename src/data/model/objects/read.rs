@@ -23,6 +23,7 @@ use super::restore::ObjectSnapshot;
 use super::store::{ObjectStore, StoreError};
 use super::upload::part_list_address;
 use super::versions::head::Head;
+use super::versions::injected_bug::{VersionBug, has_bug};
 use super::versions::{ObjectVersion, VersionId};
 use crate::chunk_window::LARGE_CHUNK_BYTES;
 use crate::registers::RegisterStore;
@@ -111,6 +112,13 @@ impl<I: RegisterStore> ObjectStore<I> {
         (bucket, name): (&BucketName, &ObjectName),
         id: Option<VersionId>,
     ) -> Result<Object<I>, StoreError<I>> {
+        if has_bug(VersionBug::RowBeforeHead)
+            && let Some(id) = id
+            && self.find_version((bucket, name), &Head::default(), id).await?.is_none()
+            && Head::of(&self.read(manifest_address(bucket, name)).await?)?.versions().all(|version| version.id != id)
+        {
+            return Err(ObjectError::NoSuchVersion(name.clone(), id));
+        }
         loop {
             let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
             let is_versioned = head.is_versioned;

@@ -16,6 +16,7 @@ use super::names::{BucketName, ObjectName};
 use super::read::manifest_address;
 use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of};
 use super::versions::head::Head;
+use super::versions::injected_bug::{VersionBug, has_bug};
 use super::versions::{ObjectVersion, VersionId};
 use crate::registers::RegisterStore;
 
@@ -123,13 +124,17 @@ impl<I: RegisterStore> ObjectStore<I> {
                 found = self.read(address.clone()).await?;
                 continue;
             }
+            if has_bug(VersionBug::TagsDropPending) {
+                head.pending = None;
+            }
             head.set(version.expect("the version was found"));
             match target.write_if(Condition::Revision(revision), head.rewrite()).await? {
                 TargetWrite::ConditionFailed(current) => found = current,
                 TargetWrite::Applied(_) => return Ok(tagged),
-                // The attempt that canceled the request found these tags, or came before a write that replaced them.
-                // Either attempt may have found another current version.
-                TargetWrite::AppliedEarlier(_) | TargetWrite::Canceled => return Ok(id),
+                // The earlier attempt may have found another current version.
+                TargetWrite::AppliedEarlier(_) => return Ok(id),
+                // The attempt that canceled the request may have found no object, and so has set no tags.
+                TargetWrite::Canceled => break,
             }
         }
         Err(ObjectError::Contended)

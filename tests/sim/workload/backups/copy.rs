@@ -13,10 +13,13 @@ use quorate_model::objects::{ObjectError, ObjectStore, object_at};
 use quorate_model::snapshot::{PinnedItem, SnapshotReader};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Address, PartitionId, TableName};
+use quorate_protocol::version::Version;
 use quorate_protocol::wire::{ScanRequest, ScannedItem};
 
 use crate::bugs::SimBug;
+use crate::checkers::versions::{ObjectPath, SavedVersions, SeenVersion};
 use crate::workload::item_store::{RequestFailed, SimItemStore};
+use crate::workload::versions::read_content;
 
 /// The items of a backup.
 pub(crate) type SavedItems = BTreeMap<Address, PinnedItem>;
@@ -32,6 +35,8 @@ pub(crate) struct Backup {
     pub(crate) reused_items: u64,
     /// The number of objects whose bytes were read.
     pub(crate) objects: u64,
+    /// The versions of those objects, in runs with versioned buckets.
+    pub(crate) versions: SavedVersions,
     /// The error of an object that lacks bytes.
     pub(crate) broken_object: Option<String>,
 }
@@ -47,6 +52,7 @@ pub(super) struct SnapshotCopy {
     pub(super) stall_before: PartitionId,
     pub(super) stall: Duration,
     pub(super) has_dynamodb: bool,
+    pub(super) has_versions: bool,
     pub(super) bug: Option<SimBug>,
 }
 
@@ -69,18 +75,41 @@ impl SnapshotCopy {
             let copied = self.copy_partition(partition, &committed, &mut backup).await;
             copied.map_err(|error| format!("{partition}: {error}"))?;
         }
-        let objects = ObjectStore::new(self.store.clone());
-        for (bucket, name) in backup.items.keys().filter_map(object_at) {
-            let read = async { objects.open(&bucket, &name).await?.read(0..u64::MAX).try_collect::<Vec<_>>().await };
-            match read.await {
-                Ok(_) => backup.objects += 1,
+        for (address, item) in &backup.items {
+            let Some((path, head)) = object_at(address).zip(item.reply.versions.first()) else { continue };
+            let name = path.1.clone();
+            match self.read_versions(&path, head).await {
+                Ok(versions) => {
+                    backup.objects += 1;
+                    backup.versions.insert(path, versions);
+                }
                 Err(ObjectError::Store(error)) => return Err(format!("object {name}: {error}")),
-                // Another quorum has found another outcome of an undecided write.
-                Err(ObjectError::NoSuchObject(..) | ObjectError::NoSuchBucket(_)) => {}
                 Err(error) => backup.broken_object = Some(format!("object {name} cannot be read: {error}")),
             }
         }
         Ok(backup)
+    }
+
+    /// Reads the bytes of all versions of an object. Returns the versions in runs with versioned buckets.
+    async fn read_versions(
+        &self,
+        (bucket, name): &ObjectPath,
+        head: &Version,
+    ) -> Result<Vec<SeenVersion>, ObjectError<RequestFailed>> {
+        let objects = ObjectStore::new(self.store.clone());
+        let mut reader = objects.versions_of((bucket, name), head)?;
+        let mut versions = Vec::new();
+        while let Some(version) = reader.next().await? {
+            let id = version.id();
+            match objects.open_found((bucket, name), version).await {
+                Err(ObjectError::DeleteMarker { .. }) => versions.push(SeenVersion { id, content: None }),
+                object if self.has_versions => {
+                    versions.push(SeenVersion { id, content: Some(read_content(object?).await?) });
+                }
+                object => drop(object?.read(0..u64::MAX).try_collect::<Vec<_>>().await?),
+            }
+        }
+        Ok(versions)
     }
 
     async fn copy_partition(

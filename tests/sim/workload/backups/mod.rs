@@ -249,6 +249,7 @@ impl BackupClient {
             stall_before: PartitionId::new(stall_before),
             stall: Duration::from_millis(self.rng.between(0, stall_ms_max) >> self.rng.pick(&[0, 3, 6])),
             has_dynamodb: sim.options.load.dynamodb.clients > 0,
+            has_versions: sim.options.load.versions.clients > 0,
             bug: sim.options.bug,
         };
         let window = SnapshotWindow::close(sim, start);

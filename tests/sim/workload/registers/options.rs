@@ -33,6 +33,9 @@ pub struct RegisterOptions {
 
 /// Adds register clients to some seeds.
 pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
+    if overrides.models {
+        return;
+    }
     let mut rng = SimRng::new(options.seed, "register seeds");
     let (is_selected, is_exclusive, keeps_faults) = (rng.chance(SHARE), rng.chance(500_000), rng.chance(200_000));
     if !(overrides.registers

@@ -31,6 +31,7 @@ use crate::objects::store::{ObjectStore, StoreError, revision_of, with_sort_key}
 use crate::objects::upload::{FIRST_NAME, Upload, first_manifest_address};
 use crate::objects::versions::expiry::VersionScan;
 use crate::objects::versions::head::Head;
+use crate::objects::versions::injected_bug::{VersionBug, has_bug};
 use crate::objects::versions::{ObjectVersion, VersionId, Versioning};
 use crate::registers::RegisterStore;
 
@@ -353,6 +354,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         let revision = revision_of(&found)?;
         let unchanged = Condition::Revision(revision);
+        if has_bug(VersionBug::ExpireWithoutSettling) {
+            return self.write_if(address, unchanged, head.add(None, None)).await.map(|_| LifecycleStats::default());
+        }
         let is_deleted = if head.is_versioned || versioning == Versioning::Enabled {
             // The marker is the first step toward freeing the space of the version.
             let store = self.with_purpose(WritePurpose::FreeSpace);

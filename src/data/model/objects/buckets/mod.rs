@@ -32,6 +32,7 @@ use super::store::{
 use super::upload::{Upload, first_manifest_address};
 use super::versions::Versioning;
 use super::versions::head::Head;
+use super::versions::injected_bug::{VersionBug, has_bug};
 use super::versions::rows::{first_row_address, parse_row_key};
 use crate::registers::RegisterStore;
 
@@ -137,7 +138,10 @@ impl<I: RegisterStore> ObjectStore<I> {
             let record = self.decode_record(&address, &found).ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
             let value = record::encode(&BucketRecord { versioning: Versioning::Enabled, ..record });
             // The write time is the bucket's generation, to which its configuration refers.
-            let preserved_time = found.versions.first().map(Version::write_time);
+            let mut preserved_time = found.versions.first().map(Version::write_time);
+            if has_bug(VersionBug::EnableChangesGeneration) {
+                preserved_time = None;
+            }
             let change = Change::Put { value, expires_at: Expiry::NEVER, preserved_time };
             match target.write_if(if_unchanged(&found)?, change).await? {
                 TargetWrite::ConditionFailed(current) => found = current,

@@ -103,6 +103,15 @@ fn late_put_or_completion_does_not_apply_after_a_failed_condition() {
 }
 
 #[test]
+fn tags_are_not_acknowledged_after_an_attempt_found_no_object() {
+    let [fixture, _, retry] = attempts();
+    assert!(matches!(retry.set_tag("lost"), Err(ObjectError::NoSuchObject(..))));
+    fixture.put_seed(9, 1);
+    assert!(matches!(retry.set_tag("lost"), Err(ObjectError::Contended)));
+    assert!(fixture.info().labels.tags.is_empty());
+}
+
+#[test]
 fn late_tags_do_not_replace_later_ones_even_if_the_retry_changed_nothing() {
     for initial in ["initial", "retried"] {
         let [fixture, first, retry] = attempts();
@@ -110,7 +119,8 @@ fn late_tags_do_not_replace_later_ones_even_if_the_retry_changed_nothing() {
         fixture.set_tag(initial).unwrap();
         retry.set_tag("retried").unwrap();
         fixture.set_tag("later").unwrap();
-        first.set_tag("retried").unwrap();
+        // A canceled request does not say whether its tags were set.
+        assert_eq!(first.set_tag("retried").is_ok(), initial == "initial");
         assert_eq!(fixture.info().labels.tags["tag"], "later");
     }
 }

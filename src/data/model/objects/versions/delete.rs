@@ -5,7 +5,8 @@ use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::wire::WritePurpose;
 
 use super::head::{Head, PendingChange};
-use super::rows::{RowReader, VersionReader};
+use super::injected_bug::{VersionBug, has_bug};
+use super::rows::{RowReader, VersionReader, row_address};
 use super::{ObjectVersion, VersionId};
 use crate::objects::commit::{Deletion, ObjectCondition};
 use crate::objects::error::ObjectError;
@@ -43,7 +44,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         id: VersionId,
         check: impl Fn(&Head) -> Result<(), StoreError<I>> + Send + Sync,
     ) -> Result<Deletion, StoreError<I>> {
-        let store = self.with_purpose(WritePurpose::FreeSpace);
+        let mut store = self.with_purpose(WritePurpose::FreeSpace);
+        if has_bug(VersionBug::DeleteNeedsSpace) {
+            store = self.clone();
+        }
         let mut target = store.target(manifest_address(bucket, name));
         let result = store.try_delete_version(&mut target, (bucket, name), id, &check).await;
         let ends_without_write = matches!(
@@ -87,6 +91,9 @@ impl<I: RegisterStore> ObjectStore<I> {
                 Err(ObjectError::UndecodableVersion(..)) => None,
                 version => version?,
             };
+            if has_bug(VersionBug::DeleteBypassesHead) && head.current_id() != Some(id) {
+                return self.delete_register(row_address(bucket, name, id)).await.map(|()| Deletion::Removed);
+            }
             let current = if is_undecodable || head.current_id() == Some(id) {
                 let rows = RowReader::of_one_object(self, bucket);
                 VersionReader::new(rows, name, Head::default(), head.current_id()).next().await?
@@ -96,7 +103,10 @@ impl<I: RegisterStore> ObjectStore<I> {
             // A put into an unversioned bucket must not find a versioned head.
             let is_versioned = head.is_versioned || current.is_some();
             let pending = (!is_undecodable).then_some(PendingChange::Remove(id));
-            let new = Head { is_versioned, current, pending, edits: head.edits.wrapping_add(1) };
+            let mut new = Head { is_versioned, current, pending, edits: head.edits.wrapping_add(1) };
+            if has_bug(VersionBug::PromotionRemovesRow) && new.current_id() < Some(id) {
+                new.pending = new.current_id().map(PendingChange::Remove).or(new.pending);
+            }
             let change = if is_versioned { new.rewrite() } else { Change::Delete };
             match target.write_if(Condition::Revision(revision), change).await? {
                 TargetWrite::ConditionFailed(current) => found = current,

@@ -9,6 +9,7 @@ use quorate_protocol::types::WallTime;
 
 use super::VersionId;
 use super::head::Head;
+use super::injected_bug::{VersionBug, has_bug};
 use super::rows::{RowReader, VersionReader};
 use crate::objects::buckets::lifecycle::LifecycleRule;
 use crate::objects::commit::Deletion;
@@ -139,6 +140,9 @@ impl VersionScan {
         let mut edits = due.edits;
         for id in due.noncurrent.into_iter().chain(due.marker) {
             let check = |head: &Head| {
+                if has_bug(VersionBug::ExpireAfterEdit) {
+                    return Ok(());
+                }
                 let is_due = head.edits == edits && (head.current_id() != Some(id) || due.marker == Some(id));
                 if is_due { Ok(()) } else { Err(ObjectError::Contended) }
             };

@@ -7,6 +7,7 @@ use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
 
+use super::injected_bug::{VersionBug, has_bug};
 use super::{ObjectVersion, VersionId};
 use crate::objects::manifest::{MANIFEST, MANIFEST_BYTES_MAX, Manifest, ObjectSummary};
 use crate::objects::record::{self, FormatError};
@@ -79,6 +80,9 @@ impl<M> StoredCurrent<M> {
 
 impl StoredHead<Manifest, PendingChange> {
     fn decode(value: &[u8]) -> Result<Self, FormatError> {
+        if has_bug(VersionBug::SmallHeadLimit) && value.len() > MANIFEST_BYTES_MAX {
+            return Err(FormatError::Malformed { what: MANIFEST });
+        }
         let head: Self = record::decode(MANIFEST, value, HEAD_BYTES_MAX)?;
         // A manifest above its own limit might not fit into a head with the next one.
         let fits = |manifest| value.len() <= MANIFEST_BYTES_MAX || record::encode(manifest).len() <= MANIFEST_BYTES_MAX;
@@ -157,7 +161,10 @@ impl Head {
 
     /// Returns the write that makes `manifest`, or else a marker, the current version. The head must be settled.
     pub(in crate::objects) fn add(self, manifest: Option<&Manifest>, preserved_time: Option<Hlc>) -> Change {
-        let pending = self.current.map(PendingChange::Write);
+        let mut pending = self.current.map(PendingChange::Write);
+        if has_bug(VersionBug::MarkerDropsVersion) && manifest.is_none() {
+            pending = None;
+        }
         let head =
             StoredHead { id: StoredId::Revision, current: StoredCurrent::of(manifest), pending, edits: self.edits };
         put(record::encode(&head), preserved_time)

@@ -24,11 +24,14 @@
 //!
 //! - A write that read the bucket's record before versioning was enabled can still replace or delete the `null`
 //!   version, unless a versioned write comes first. It reads that record after its body has arrived.
+//! - A receipt does not say whether its write was versioned. If versioning is enabled between the attempts of a
+//!   request, a retry may return no ID, or one that no version has.
 //! - If a head is lost, its rows are not listed until the name is written again.
 
 mod delete;
 pub(super) mod expiry;
 pub(super) mod head;
+pub(super) mod injected_bug;
 pub(super) mod listing;
 pub(super) mod rows;
 pub(crate) mod turns;

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
-use quorate_protocol::register::{Change, Revision};
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, VERSIONS_TABLE};
 use quorate_protocol::version::Version;
@@ -20,6 +20,7 @@ use quorate_protocol::wire::{GetReply, RangeRequest};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use super::head::{Head, PendingChange};
+use super::injected_bug::{VersionBug, has_bug};
 use super::{ObjectVersion, VersionId};
 use crate::objects::error::ObjectError;
 use crate::objects::gc_record::VersionSearch;
@@ -171,6 +172,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         revision: Revision,
     ) -> Result<bool, StoreError<I>> {
         let Some(pending) = &head.pending else { return Ok(true) };
+        if has_bug(VersionBug::NoSettle) {
+            return Ok(true);
+        }
         // Settling changes no version, so the outcome of the caller's request stays known.
         self.apply_pending((bucket, name), pending, revision).await.map_err(|error| match error {
             ObjectError::OutcomeUnknown(cause) => ObjectError::Store(cause),
@@ -194,14 +198,23 @@ impl<I: RegisterStore> ObjectStore<I> {
         // A leftover upload record would let a repeated completion give a second version the same chunks. Until now,
         // the completion found the upload in the head.
         let multipart = pending.version().and_then(|version| version.manifest.as_ref()?.multipart_upload());
-        let end_upload = multipart.map(|upload| self.end_upload((bucket, name), upload));
+        let mut end_upload = multipart.map(|upload| self.end_upload((bucket, name), upload));
+        if has_bug(VersionBug::KeepUploadOfRow) {
+            end_upload = None;
+        }
         // The row may differ because a later change was settled. If the head is unchanged, it does not.
         let (head, ended) = join(self.read(manifest_address(bucket, name)), OptionFuture::from(end_upload)).await;
         ended.transpose()?;
+        let change = value.clone().map_or(Change::Delete, Change::put);
+        if has_bug(VersionBug::NoSecondHeadRead) {
+            return Ok(self.write_if(address, if_unchanged(&row)?, change).await?.is_ok());
+        }
         if head?.revision() != Some(revision) {
             return Ok(false);
         }
-        let change = value.clone().map_or(Change::Delete, Change::put);
+        if has_bug(VersionBug::SettleAnyRevision) {
+            return Ok(self.write_if(address, Condition::None, change).await?.is_ok());
+        }
         let written = self.write_if(address, if_unchanged(&row)?, change).await?;
         Ok(written.err().is_none_or(|current| is_settled(&current)))
     }
@@ -352,6 +365,9 @@ impl<'a, I: RegisterStore> VersionReader<'a, I> {
     /// After [`ObjectError::UndecodableVersion`], the next call continues behind that version. After any other error,
     /// it tries again.
     pub async fn next(&mut self) -> Result<Option<ObjectVersion>, StoreError<I>> {
+        if has_bug(VersionBug::IgnorePendingChange) {
+            self.head.pending = None;
+        }
         loop {
             let is_remaining = |id: VersionId| self.below.is_none_or(|below| id < below);
             if let Some(current) = self.head.current.as_ref().filter(|current| is_remaining(current.id)) {
