@@ -23,7 +23,7 @@
 //! list can ever be committed, so the collector deletes the attempts that this one omits. If it does not, but the
 //! upload has a part list, the object may just have been replaced, and the collector treats it so.
 //!
-//! In a [versioned](super::versions) object, "the manifest" is that of any version, and only a delete by ID replaces
+//! In a [versioned](super::Versioning) object, "the manifest" is that of any version, and only a delete by ID replaces
 //! one. The collector bumps the revision of the head, because every change of a version is a write of the head.
 //!
 //! Clocks only decide how long downloads and idle uploads may take.
