@@ -24,36 +24,164 @@ fn assert_page(name: &str, paragraphs: &[String]) {
     );
 }
 
-/// Appends the help of a command, and that of its subcommands.
-fn describe_command(words: &[&str], paragraphs: &mut Vec<String>) {
+/// The groups of options that several commands share. Each has its title, a command that takes it, and its options.
+const OPTION_GROUPS: &[(&str, &str, &str)] = &[
+    ("Item address", "get", "--table --sort --base64"),
+    ("Read quorum", "get", "-r --strict"),
+    ("Write quorum", "put", "-w --strict"),
+    ("Request timeout", "get", "--timeout"),
+    ("Expiry", "put", "--ttl --expires-at"),
+    ("Conditions", "put", "--if-absent --if-present --if-revision"),
+    ("Context and write ID", "put", "--context --write-id --print-context"),
+    ("Scan bounds", "scan", "--table --from --until --base64 --limit --after"),
+    ("Administrator", "cluster change", "--certificate --key --ca --admin-dir --admin"),
+    ("Cluster connection", "cluster change", "--member --timeout"),
+    ("Backup repository", "backup create", "--repository --key-file"),
+    ("Backup retention", "backup prune", "--keep-within --keep-last --keep-daily --keep-weekly --keep-monthly"),
+    ("Certificate directory", "cert node", "--dir"),
+    ("Certificate validity", "cert node", "--days --lifetime"),
+    (
+        "Benchmark workload",
+        "bench run",
+        "--api --mix --workload --distribution --keys --items-per-key --value-size --in-flight --blind --replace \
+         --verify --timeout --seed --processes --table",
+    ),
+    ("Benchmark cluster", "bench run", "--durability --server --dir"),
+    ("Benchmark report", "bench run", "--out --html --json"),
+    ("JSON output", "get", "--json"),
+];
+
+/// The options of every command. Only the help of `quorate` itself lists them.
+const GLOBAL_OPTIONS: [&str; 3] = ["--profile", "-h,", "-V,"];
+
+/// Options that the page lists once.
+struct OptionGroup {
+    title: &'static str,
+    /// The help of each option. A command takes the group only if it has exactly these texts.
+    options: Vec<String>,
+}
+
+impl OptionGroup {
+    /// Takes the help of the options `flags` from `command`.
+    fn read(title: &'static str, command: &str, flags: &str) -> Self {
+        let words: Vec<_> = command.split(' ').collect();
+        let flags: Vec<_> = flags.split(' ').collect();
+        let mut options = HelpSections::parse(&read_help(&words)).options;
+        options.retain(|option| flags.contains(&flag_of(option)));
+        assert_eq!(options.len(), flags.len(), "`{command}` lacks one of {flags:?}; update `OPTION_GROUPS`");
+        Self { title, options }
+    }
+
+    fn link(&self) -> String {
+        format!("[{}](#{})", self.title, self.title.to_lowercase().replace(' ', "-"))
+    }
+}
+
+/// The help of a command, divided at its list of options.
+struct HelpSections {
+    before: String,
+    options: Vec<String>,
+    after: String,
+}
+
+impl HelpSections {
+    fn parse(help: &str) -> Self {
+        let (before, rest) = help.split_once("\n\nOptions:\n").expect("the help lists no options");
+        let mut lines = rest.lines().peekable();
+        let mut options: Vec<String> = Vec::new();
+        while let Some(line) = lines.next_if(|line| line.is_empty() || line.starts_with(' ')) {
+            if line.starts_with("  -") || line.starts_with("      --") {
+                options.push(line.to_owned());
+            } else {
+                let option = options.last_mut().expect("the list does not begin with an option");
+                option.push('\n');
+                option.push_str(line);
+            }
+        }
+        Self {
+            before: before.to_owned(),
+            options: options.iter().map(|option| option.trim_end().to_owned()).collect(),
+            after: lines.collect::<Vec<_>>().join("\n"),
+        }
+    }
+
+    fn join(self) -> String {
+        let mut sections = vec![self.before];
+        if !self.options.is_empty() {
+            sections.push(format!("Options:\n{}", self.options.join("\n\n")));
+        }
+        if !self.after.is_empty() {
+            sections.push(self.after);
+        }
+        sections.join("\n\n")
+    }
+}
+
+/// Returns the first word of an option's help, such as `--table`.
+fn flag_of(option: &str) -> &str {
+    option.split_whitespace().next().unwrap_or_default()
+}
+
+fn read_help(words: &[&str]) -> String {
     let command = CliCommand::new().env("COLUMNS", "88").env("AWS_ENDPOINT_URL_DYNAMODB", "").args(words).arg("--help");
     let help = command.run().expect_code(0).text();
-    let help = help.lines().map(str::trim_end).collect::<Vec<_>>().join("\n");
-    // Every command has these options, so only the first one lists them.
-    let is_common = |block: &&str| {
-        let option = block.trim_start();
-        block.lines().count() <= 3 && ["--profile ", "-h, ", "-V, "].iter().any(|common| option.starts_with(common))
-    };
-    let blocks: Vec<_> = help.split("\n\n").filter(|block| !is_common(block)).collect();
+    help.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
+}
+
+fn text_block(text: &str) -> String {
+    format!("```text\n{text}\n```")
+}
+
+/// Returns the names of the commands that `help` lists.
+fn subcommands(help: &str) -> Vec<&str> {
+    let mut names = Vec::new();
+    for (title, list) in help.split("\n\n").filter_map(|block| block.split_once(":\n")) {
+        if title.to_lowercase().ends_with("commands") || title == "Tools" {
+            names.extend(list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()));
+        }
+    }
+    // `sim` passes its arguments to another program.
+    names.retain(|name| !["", "help", "sim"].contains(name));
+    names
+}
+
+/// Appends the help of a command, with links in place of its shared options, and that of its subcommands.
+fn describe_command(words: &[&str], groups: &[OptionGroup], paragraphs: &mut Vec<String>) {
+    let help = read_help(words);
+    let mut sections = HelpSections::parse(&help);
+    let is_taken = |group: &&OptionGroup| group.options.iter().all(|option| sections.options.contains(option));
+    let taken: Vec<_> = groups.iter().filter(is_taken).collect();
+    sections.options.retain(|option| !GLOBAL_OPTIONS.contains(&flag_of(option)));
+    sections.options.retain(|option| !taken.iter().any(|group| group.options.contains(option)));
+
     let level = if words.len() > 1 { "###" } else { "##" };
-    paragraphs.push(format!("{level} {}", [&["quorate"], words].concat().join(" ")));
-    paragraphs.push(format!("```text\n{}\n```", blocks.join("\n\n")));
-    for (title, list) in blocks.iter().filter_map(|block| block.split_once(":\n")) {
-        if !title.to_lowercase().ends_with("commands") && title != "Tools" {
-            continue;
-        }
-        // `sim` passes its arguments to another program.
-        let names = list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-        for name in names.filter(|name| !["", "help", "sim"].contains(name)) {
-            describe_command(&[words, &[name]].concat(), paragraphs);
-        }
+    paragraphs.push(format!("{level} quorate {}", words.join(" ")));
+    paragraphs.push(text_block(&sections.join()));
+    if !taken.is_empty() {
+        let links: Vec<_> = taken.into_iter().map(OptionGroup::link).collect();
+        paragraphs.push(format!("Shared options: {}.", links.join(", ")));
+    }
+    for name in subcommands(&help) {
+        describe_command(&[words, &[name]].concat(), groups, paragraphs);
     }
 }
 
 #[test]
 fn commands_page_is_current() {
-    let mut paragraphs = vec!["# Commands".to_owned(), "This page has the `--help` of every command.".to_owned()];
-    describe_command(&[], &mut paragraphs);
+    let summary = "This page has the `--help` of every command. Options that several commands take are listed once, \
+                   under\n[Shared options](#shared-options), and each command links to its groups. \
+                   Every command takes `--profile` and `--help`.";
+    let help = read_help(&[]);
+    let mut paragraphs = vec!["# Commands".to_owned(), summary.to_owned(), "## quorate".to_owned(), text_block(&help)];
+    let groups: Vec<_> =
+        OPTION_GROUPS.iter().map(|&(title, command, flags)| OptionGroup::read(title, command, flags)).collect();
+    paragraphs.push("## Shared options".to_owned());
+    for group in &groups {
+        paragraphs.extend([format!("### {}", group.title), text_block(&group.options.join("\n\n"))]);
+    }
+    for name in subcommands(&help) {
+        describe_command(&[name], &groups, &mut paragraphs);
+    }
     assert!(paragraphs.iter().any(|paragraph| paragraph == "### quorate access token add"), "subcommands are missing");
     assert_page("commands.md", &paragraphs);
 }
