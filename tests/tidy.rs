@@ -131,7 +131,7 @@ fn deterministic_crates_have_only_deterministic_dependencies() {
 #[test]
 fn deterministic_crates_name_no_system_module() {
     let is_below = |path: &str, directories: &[&str]| directories.iter().any(|directory| path.starts_with(directory));
-    let harnesses = ["src/core/protocol/tests/", "tests/sim/benches/", "tests/sim/cli/", "tests/sim/tests/"];
+    let harnesses = ["src/core/protocol/tests/", "tests/sim/cli/", "tests/sim/tests/"];
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
         if is_below(&path, &["src/core/protocol/", "src/core/shard/", "tests/sim/"]) && !is_below(&path, &harnesses) {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use quorate_sim::detector::{DetectorScenario, SwimDetector};
+use quorate_sim::detector::DetectorScenario;
 
 use crate::output;
 
@@ -15,7 +15,7 @@ pub(crate) fn run(seed: u64) -> anyhow::Result<()> {
     let mut missed = 0;
     for scenario in DetectorScenario::ALL {
         let start_time = Instant::now();
-        let results = scenario.measure::<SwimDetector>(seed);
+        let results = scenario.measure(seed);
         let elapsed = start_time.elapsed();
         let in_time = scenario != DetectorScenario::LargeCluster || elapsed < LARGE_CLUSTER_TIME_LIMIT;
         for result in results {

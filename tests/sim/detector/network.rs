@@ -5,10 +5,10 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::membership::MemberState;
+use quorate_protocol::membership::{MemberIds, MemberState};
 use quorate_protocol::types::Instant;
 
-use super::{Detector, DetectorOutput};
+use super::swim::{DetectorOutput, SwimDetector};
 use crate::event_queue::EventQueue;
 use crate::rng::SimRng;
 
@@ -72,8 +72,7 @@ pub struct DetectorStats {
     pub false_positives: u64,
     /// The number of times that an overloaded node declared a healthy, running node unreachable.
     pub false_positives_by_overloaded: u64,
-    /// The number of times that a healthy node suspected a healthy, running node. Not every detector reports
-    /// suspicions.
+    /// The number of times that a healthy node suspected a healthy, running node.
     pub suspicions: u64,
     /// The number of times that a healthy node declared an overloaded node unreachable. This is not a false positive.
     pub overloaded_unreachable: u64,
@@ -90,8 +89,8 @@ enum DetectorEvent {
 }
 
 /// A member in the failure detector simulation: its detector, timer and datagram inbox.
-struct DetectorNode<D> {
-    detector: Option<D>,
+struct DetectorNode {
+    detector: Option<SwimDetector>,
     /// A counter incremented on every start and stop, so that events for an earlier process are ignored.
     incarnation: u32,
     generation: u64,
@@ -105,15 +104,15 @@ struct DetectorNode<D> {
 }
 
 /// A simulated cluster of failure detectors that exchange datagrams in virtual time.
-pub struct DetectorNetwork<D: Detector> {
+pub struct DetectorNetwork {
     settings: DetectorSettings,
-    shared: D::Shared,
+    roster: MemberIds,
     events: EventQueue<DetectorEvent>,
     now: u64,
     network_rng: SimRng,
     load_rng: SimRng,
     seed_rng: SimRng,
-    nodes: Vec<DetectorNode<D>>,
+    nodes: Vec<DetectorNode>,
     /// The members that a network partition separates from the rest of the cluster.
     cut: BTreeSet<u32>,
     tracker: Option<PropagationTracker>,
@@ -132,7 +131,7 @@ struct PropagationTracker {
     times: Vec<u64>,
 }
 
-impl<D: Detector> fmt::Debug for DetectorNetwork<D> {
+impl fmt::Debug for DetectorNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DetectorNetwork")
             .field("settings", &self.settings)
@@ -141,7 +140,7 @@ impl<D: Detector> fmt::Debug for DetectorNetwork<D> {
     }
 }
 
-impl<D: Detector> DetectorNetwork<D> {
+impl DetectorNetwork {
     /// Creates a simulated cluster in which all members start simultaneously, already connected to each other.
     ///
     /// # Panics
@@ -161,7 +160,7 @@ impl<D: Detector> DetectorNetwork<D> {
         };
         let mut network = Self {
             nodes: (0..settings.nodes).map(sim_node).collect(),
-            shared: D::shared(settings.nodes),
+            roster: SwimDetector::roster(settings.nodes),
             events: EventQueue::new(),
             now: 0,
             network_rng: SimRng::new(seed, "network"),
@@ -366,7 +365,7 @@ impl<D: Detector> DetectorNetwork<D> {
 
     /// Executes a detector's I/O requests, records its state changes and schedules its next tick.
     fn drain_outputs(&mut self, node: u32) {
-        let outputs = self.node_mut(node).detector.as_mut().map(Detector::drain).unwrap_or_default();
+        let outputs = self.node_mut(node).detector.as_mut().map(SwimDetector::drain).unwrap_or_default();
         for output in outputs {
             match output {
                 DetectorOutput::Send { to, bytes } => self.send(node, to, bytes),
@@ -409,7 +408,7 @@ impl<D: Detector> DetectorNetwork<D> {
         if self.is_cut(from, node) || !self.node(from).linked || !self.node(node).linked {
             return;
         }
-        let Some(bytes) = self.node(from).detector.as_ref().map(Detector::table) else { return };
+        let Some(bytes) = self.node(from).detector.as_ref().map(SwimDetector::table) else { return };
         self.stats.fetches += 1;
         self.stats.fetched_bytes += bytes.len() as u64;
         // A fetch takes one round trip, after any stall on either side has ended.
@@ -469,7 +468,7 @@ impl<D: Detector> DetectorNetwork<D> {
     fn start(&mut self, node: u32) {
         let seed = self.seed_rng.seed();
         let generation = self.node(node).generation + 1;
-        let detector = D::start(&self.shared, node, generation, seed, self.instant());
+        let detector = SwimDetector::start(&self.roster, node, generation, seed, self.instant());
         let sim_node = self.node_mut(node);
         sim_node.generation = generation;
         sim_node.incarnation += 1;
@@ -504,11 +503,11 @@ impl<D: Detector> DetectorNetwork<D> {
         Instant::from_nanos(self.now)
     }
 
-    fn node(&self, node: u32) -> &DetectorNode<D> {
+    fn node(&self, node: u32) -> &DetectorNode {
         &self.nodes[node as usize]
     }
 
-    fn node_mut(&mut self, node: u32) -> &mut DetectorNode<D> {
+    fn node_mut(&mut self, node: u32) -> &mut DetectorNode {
         &mut self.nodes[node as usize]
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Detector, DetectorNetwork, DetectorSettings};
+use super::{DetectorNetwork, DetectorSettings};
 
 /// A full-size benchmark scenario for a failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,8 +26,6 @@ pub struct TargetResult {
     pub measured: String,
     /// Whether the target was met. Any limit on real running time must be checked by the caller.
     pub met: bool,
-    /// The number of times that a healthy member declared a healthy member unreachable.
-    pub false_positives: u64,
     /// The measured detection or propagation times, if any. Events that never reached enough members are omitted.
     pub times: Vec<Duration>,
 }
@@ -46,21 +44,21 @@ impl DetectorScenario {
     /// All failure detector scenarios.
     pub const ALL: [Self; 3] = [Self::FalsePositives, Self::Dissemination, Self::LargeCluster];
 
-    /// Runs the scenario with detector `D` and returns one result per target.
+    /// Runs the scenario and returns one result per target.
     #[must_use]
-    pub fn measure<D: Detector>(self, seed: u64) -> Vec<TargetResult> {
+    pub fn measure(self, seed: u64) -> Vec<TargetResult> {
         match self {
-            Self::FalsePositives => vec![measure_false_positives::<D>(seed, 100, 4, 600 * SECOND)],
-            Self::Dissemination => measure_dissemination::<D>(seed, &[10, 30, 100, 300], 1_000),
-            Self::LargeCluster => vec![measure_large_cluster::<D>(seed, 5_000, 300 * SECOND)],
+            Self::FalsePositives => vec![measure_false_positives(seed, 100, 4, 600 * SECOND)],
+            Self::Dissemination => measure_dissemination(seed, &[10, 30, 100, 300], 1_000),
+            Self::LargeCluster => vec![measure_large_cluster(seed, 5_000, 300 * SECOND)],
         }
     }
 }
 
 /// Measures how often healthy members declare healthy members unreachable while some others are overloaded.
 #[must_use]
-pub fn measure_false_positives<D: Detector>(seed: u64, nodes: u32, overloaded: u32, time: Duration) -> TargetResult {
-    let mut network = DetectorNetwork::<D>::new(seed, DetectorSettings { overloaded, ..DetectorSettings::new(nodes) });
+pub fn measure_false_positives(seed: u64, nodes: u32, overloaded: u32, time: Duration) -> TargetResult {
+    let mut network = DetectorNetwork::new(seed, DetectorSettings { overloaded, ..DetectorSettings::new(nodes) });
     network.run(time);
     let stats = network.stats();
     TargetResult {
@@ -74,20 +72,19 @@ pub fn measure_false_positives<D: Detector>(seed: u64, nodes: u32, overloaded: u
             stats.false_positives, stats.false_positives_by_overloaded, stats.overloaded_unreachable
         ),
         met: stats.false_positives == 0,
-        false_positives: stats.false_positives,
         times: Vec::new(),
     }
 }
 
 /// Kills `deaths` members, one at a time, and measures how long the cluster takes to detect each failure.
 #[must_use]
-pub fn measure_detection<D: Detector>(seed: u64, nodes: u32, deaths: u32) -> TargetResult {
-    let mut network = DetectorNetwork::<D>::new(seed, DetectorSettings::new(nodes));
+pub fn measure_detection(seed: u64, nodes: u32, deaths: u32) -> TargetResult {
+    let mut network = DetectorNetwork::new(seed, DetectorSettings::new(nodes));
     network.run(WARMUP);
     run_deaths(&mut network, nodes, deaths)
 }
 
-fn run_deaths<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32, deaths: u32) -> TargetResult {
+fn run_deaths(network: &mut DetectorNetwork, nodes: u32, deaths: u32) -> TargetResult {
     let before = network.stats().false_positives;
     let mut half_times = Vec::new();
     let mut times = Vec::new();
@@ -111,12 +108,11 @@ fn run_deaths<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32, deaths:
             format_seconds(&half_times),
         ),
         met: in_time == deaths as usize && false_positives == 0,
-        false_positives,
         times,
     }
 }
 
-fn run_updates<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32, updates: u32) -> TargetResult {
+fn run_updates(network: &mut DetectorNetwork, nodes: u32, updates: u32) -> TargetResult {
     let mut most = Vec::new();
     let mut all = Vec::new();
     for node in (0..updates).map(|update| update * (nodes / updates) + 1) {
@@ -131,13 +127,12 @@ fn run_updates<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32, update
         target: format!("an update reaches 99% of {nodes} nodes in under {} s", UPDATE_LIMIT.as_secs()),
         measured: format!("reached 99%: {}; reached all: {}", format_seconds(&most), format_seconds(&all)),
         met: in_time == updates as usize,
-        false_positives: 0,
         times: most,
     }
 }
 
 /// Measures the steady-state traffic per member in bytes per second, as `(datagrams, fetched tables)`.
-fn traffic_rates<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32) -> (u64, u64) {
+fn traffic_rates(network: &mut DetectorNetwork, nodes: u32) -> (u64, u64) {
     let before = network.stats();
     network.run(WARMUP);
     let after = network.stats();
@@ -147,15 +142,15 @@ fn traffic_rates<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32) -> (
 
 /// Measures the gossip traffic at each cluster size, then update propagation and failure detection with `large` nodes.
 #[must_use]
-pub fn measure_dissemination<D: Detector>(seed: u64, smaller: &[u32], large: u32) -> Vec<TargetResult> {
+pub fn measure_dissemination(seed: u64, smaller: &[u32], large: u32) -> Vec<TargetResult> {
     let mut sizes = smaller.to_vec();
     let mut rates = Vec::new();
     for nodes in smaller {
-        let mut network = DetectorNetwork::<D>::new(seed, DetectorSettings::new(*nodes));
+        let mut network = DetectorNetwork::new(seed, DetectorSettings::new(*nodes));
         network.run(WARMUP);
         rates.push(traffic_rates(&mut network, *nodes));
     }
-    let mut network = DetectorNetwork::<D>::new(seed, DetectorSettings::new(large));
+    let mut network = DetectorNetwork::new(seed, DetectorSettings::new(large));
     network.run(WARMUP);
     sizes.push(large);
     rates.push(traffic_rates(&mut network, large));
@@ -172,7 +167,6 @@ pub fn measure_dissemination<D: Detector>(seed: u64, smaller: &[u32], large: u32
             list(&fetched)
         ),
         met: most <= least * 5 / 4 && fetched.iter().all(|rate| *rate <= least),
-        false_positives: network.stats().false_positives,
         times: Vec::new(),
     };
     vec![run_updates(&mut network, large, 3), run_deaths(&mut network, large, 3), traffic]
@@ -180,8 +174,8 @@ pub fn measure_dissemination<D: Detector>(seed: u64, smaller: &[u32], large: u32
 
 /// Simulates a cluster of thousands of nodes and checks that all of them detect a failure, without false positives.
 #[must_use]
-pub fn measure_large_cluster<D: Detector>(seed: u64, nodes: u32, time: Duration) -> TargetResult {
-    let mut network = DetectorNetwork::<D>::new(seed, DetectorSettings::new(nodes));
+pub fn measure_large_cluster(seed: u64, nodes: u32, time: Duration) -> TargetResult {
+    let mut network = DetectorNetwork::new(seed, DetectorSettings::new(nodes));
     network.run(time.saturating_sub(3 * DEATH_LIMIT));
     network.kill(nodes / 2);
     network.track_death(nodes / 2);
@@ -197,7 +191,6 @@ pub fn measure_large_cluster<D: Detector>(seed: u64, nodes: u32, time: Duration)
             stats.false_positives
         ),
         met: !detection_times.is_empty() && stats.false_positives == 0,
-        false_positives: stats.false_positives,
         times: detection_times,
     }
 }

@@ -7,7 +7,6 @@
 #![expect(clippy::print_stdout, reason = "the test log shows the seeds and their speed")]
 
 mod detector;
-mod foca;
 
 use std::io::{self, Write as _};
 use std::num::NonZeroUsize;

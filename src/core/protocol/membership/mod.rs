@@ -32,20 +32,17 @@
 //!
 //! # Measurements
 //!
-//! These results use virtual time and 1% datagram loss. `quorate sim --detector` measures this implementation, and
-//! `cargo bench -p quorate-sim --bench detector` compares it with the foca crate (2.0.0, LAN settings). The results are
-//! from the scenarios that `tests/sim/tests/detector.rs` asserts, on 2026-11-25. They depend on the seeds, not on the
-//! machine.
+//! These results use virtual time and 1% datagram loss, so they depend on the seeds and not on the machine. They are
+//! from the scenarios that `tests/sim/tests/detector.rs` asserts, on 2026-11-25. `quorate sim --detector` also runs one
+//! with 5,000 nodes.
 //!
 //! ```text
-//!   goal                                                                    Quorate                   foca
-//!   100 nodes, 4 overloaded: no healthy member marks another healthy
-//!     one unreachable in 600 s (foca: 300 s); seeds 1, 2, 3                 0, 0, 0                   920, 502, 1060
-//!   100 nodes: time until all know of a crash, median of 30                 9.4 s                     10.0 s
-//!   1,000 nodes: all know of a crash within 20 s                            13.9, 15.3, 13.2 s
-//!   1,000 nodes: an update reaches 99% in under 2 s                         0.4, 0.4, 0.4 s
+//!   100 nodes, 4 overloaded: times that a healthy member marks another
+//!     healthy one unreachable in 600 s; seeds 1, 2, 3                       0, 0, 0
+//!   100 nodes: time until all know of a crash, median of 30                 9.4 s
+//!   1,000 nodes: time until all know of a crash                             13.9, 15.3, 13.2 s
+//!   1,000 nodes: time until an update reaches 99%                           0.4, 0.4, 0.4 s
 //!   bytes per node and second, 10 / 30 / 100 / 300 / 1,000 nodes            96, 100, 100, 99, 99
-//!   5,000 nodes for 300 s, on one core in under 10 minutes                  not measured yet
 //! ```
 //!
 //! # Limitations
