@@ -5,6 +5,7 @@ use std::sync::{Arc, RwLock};
 use std::thread;
 
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::command::CliCommand;
 use crate::support::fault_proxy::{FaultProxy, NodePorts};
 use crate::support::http::{HttpClient, HttpResponse};
 use crate::support::process::Signal;
@@ -27,13 +28,19 @@ fn single_node_is_ready_until_it_drains() {
     cluster.launch();
     let http = cluster.http(0);
     http.get("/readyz").expect(200);
+    let address = http.address.to_string();
+    let probe = |flags: &[&str]| CliCommand::new().args(["probe", &address]).args(flags.iter().copied()).run();
+    assert_eq!(probe(&[]).expect_code(0).text(), "ready\n");
     assert_eq!(http.put("/v1/kv/t/k", None, b"v").expect(200).header("connection"), None);
 
     cluster.nodes[0].signal(Signal::TERM);
     wait_for_readyz(&http, "shutting down").expect(503);
     assert_eq!(http.get("/v1/kv/t/k").expect(200).header("connection"), Some("close"));
+    probe(&[]).expect_code(1).expect_stderr(&["503", "shutting down"]);
+    assert_eq!(probe(&["--live"]).expect_code(0).text(), "live\n");
     cluster.nodes[0].signal(Signal::TERM);
     assert!(cluster.nodes[0].wait().success());
+    probe(&[]).expect_code(1).expect_stderr(&["cannot get", "check that the node is running"]);
 }
 
 /// n3 reaches the others and could serve, but their requests would fail if the rollout went on to stop one of them.

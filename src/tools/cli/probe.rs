@@ -2,16 +2,22 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
+use bytes::Bytes;
 use clap::Args;
-use ureq::http::StatusCode;
-use ureq::http::uri::Authority;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::client::conn::http1;
+use hyper::http::uri::Authority;
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
 
+use super::connection::block_on;
 use super::output;
 use super::request::parse_timeout;
 
 /// Maximum size of a response body. A node sends one sentence.
-const BODY_BYTES_MAX: u64 = 64 * 1024;
+const BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// Check whether a node is ready to serve requests.
 ///
@@ -38,9 +44,9 @@ fn parse_address(text: &str) -> Result<Authority, &'static str> {
 /// Runs `quorate probe`.
 pub(crate) fn run(args: &ProbeArgs) -> anyhow::Result<()> {
     let (path, state) = if args.live { ("healthz", "live\n") } else { ("readyz", "ready\n") };
-    // Linux connects to loopback if the address is a wildcard.
     let url = format!("http://{}/{path}", args.address);
-    let (status, body) = get(&url, args.timeout).with_context(|| {
+    let request = async { tokio::time::timeout(args.timeout, get(&args.address, path)).await? };
+    let (status, body) = block_on(request).with_context(|| {
         format!("cannot get {url}; check that the node is running and that this is its http.listen")
     })?;
     if status == StatusCode::OK {
@@ -53,9 +59,15 @@ pub(crate) fn run(args: &ProbeArgs) -> anyhow::Result<()> {
     )
 }
 
-fn get(url: &str, timeout: Duration) -> Result<(StatusCode, Vec<u8>), ureq::Error> {
-    // A node always accepts this host name. Container engines often set `HTTP_PROXY`, which must not apply.
-    let config = ureq::get(url).header("Host", "localhost").config().proxy(None).max_redirects(0);
-    let mut response = config.http_status_as_error(false).timeout_global(Some(timeout)).build().call()?;
-    Ok((response.status(), response.body_mut().with_config().limit(BODY_BYTES_MAX).read_to_vec()?))
+async fn get(address: &Authority, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
+    // Linux connects to loopback if the address is a wildcard.
+    let stream = TcpStream::connect(address.as_str()).await?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // The request receives the error of the connection.
+    drop(tokio::spawn(connection));
+    // A node always accepts this host name.
+    let request = Request::get(format!("/{path}")).header("host", "localhost").body(Empty::<Bytes>::new())?;
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
+    Ok((head.status, body.to_bytes()))
 }

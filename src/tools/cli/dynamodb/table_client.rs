@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use clap::Args;
+use hyper::{Request, Uri};
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpClient, HttpConnector as _, ReqwestConnector};
 use quorate_dynamodb::ErrorKind;
@@ -19,7 +20,6 @@ use quorate_protocol::types::{WallTime, backoff};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
-use ureq::http::{Request, Uri};
 
 use crate::access::AccessKeyArgs;
 use crate::exit_code::{UnknownOutcome, UsageError};
