@@ -282,7 +282,8 @@ SERVER := $(or $(NEW_QUORATE),$(TARGET)/release/quorate)
 BUILD_SERVER := $(if $(NEW_QUORATE),,build-release)
 
 bench-load: $(BUILD_SERVER)
-	@exec "$(SERVER)" bench suite $(ARGS)
+	@mkdir -p target/bench
+	exec "$(SERVER)" bench run --local --out target/bench/report.json --html target/bench/report.html $(ARGS)
 
 bench-ycsb: deps-plots $(BUILD_SERVER)
 	@exec /usr/bin/python3 -B tests/bench/ycsb.py "$(SERVER)" src/docs/images

@@ -1,4 +1,4 @@
-//! Tests of the reports of `quorate bench`: search, timeline, suite, HTML pages and comparisons.
+//! Tests of the reports of `quorate bench`: search, timeline, HTML pages and comparisons.
 
 use std::fs;
 use std::path::Path;
@@ -85,9 +85,15 @@ fn local_run_starts_its_cluster_and_removes_it() {
     assert_eq!(measured, ["n1", "n2", "n3", "client"]);
     assert!(is_html_report(&dir.text("run.html")));
     dir.assert_clean();
-    // Rendering the saved report gives the same page.
-    dir.bench(["page", "run.json", "--out", "again.html"]).expect_code(0);
-    assert_eq!(dir.text("again.html"), dir.text("run.html"));
+    let json: Json = serde_json::from_str(&dir.text("run.json")).expect("invalid JSON");
+    assert_eq!(json["format"], 1);
+    for run in &report.runs {
+        assert!(run.operations[ALL_OPERATIONS].count > 0 && run.invalid.is_empty(), "{run:?}");
+        assert!(output.text().contains(&run.name), "no {:?} in {output}", run.name);
+    }
+    // A report does not differ from itself.
+    let output = dir.bench(["compare", "run.json", "run.json"]).expect_code(0);
+    assert!(output.text().contains("\n0 better, 0 worse, "), "{output}");
     for (line, needles) in [
         ("run --durability sync", ["--durability", "--local"]),
         ("search --rate 5", ["--rate", "--start-rate"]),
@@ -200,29 +206,6 @@ fn equivalent_runs_show_no_difference_in_twenty_comparisons() {
 
 #[test]
 #[ignore = "soak"]
-fn quick_suite_writes_a_report_and_a_page() {
-    let dir = BenchDir::new();
-    let output = dir.bench(["suite", "--quick", "--out-dir", "new/bench", "--dir", "clusters"]).expect_code(0);
-    println!("{}", output.text());
-    let json: Json = serde_json::from_str(&dir.text("new/bench/report.json")).expect("invalid JSON");
-    assert_eq!(json["format"], 1);
-    let report = dir.report("new/bench/report.json");
-    assert_eq!(report.runs.len(), 11);
-    assert_eq!(report.cluster.durability, ["os", "sync"]);
-    for run in &report.runs {
-        assert!(run.operations[ALL_OPERATIONS].count > 0 && run.invalid.is_empty(), "{run:?}");
-        assert!(output.text().contains(&run.name), "no {:?} in {output}", run.name);
-    }
-    assert!(is_html_report(&dir.text("new/bench/report.html")));
-    dir.assert_clean();
-    // A report does not differ from itself.
-    let twice = ["compare", "new/bench/report.json", "new/bench/report.json"];
-    let output = dir.bench(twice).expect_code(0);
-    assert!(output.text().contains("\n0 better, 0 worse, "), "{output}");
-}
-
-#[test]
-#[ignore = "soak"]
 fn invalid_report_error_names_the_file_and_a_remedy() {
     let dir = BenchDir::new();
     let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).expect("failed to write the file");
@@ -236,10 +219,7 @@ fn invalid_report_error_names_the_file_and_a_remedy() {
         ("missing.json", ["missing.json", "No such file"]),
     ] {
         dir.bench(["compare", file, file]).expect_code(1).expect_stderr(&needles);
-        dir.bench(["page", file]).expect_code(1).expect_stderr(&needles);
     }
-    let left: Vec<_> = fs::read_dir(dir.path()).expect("failed to list the directory").flatten().collect();
-    assert_eq!(left.len(), 4, "no page must be written: {left:?}");
 }
 
 #[test]

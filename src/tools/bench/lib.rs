@@ -41,7 +41,6 @@
 //! | [`max_rate`] | Search for the highest request rate within a latency bound |
 //! | `statistics`, [`compare`] | Significance tests, and comparison of two reports |
 //! | [`compare_builds`] | Alternating runs of one workload against two builds of Quorate |
-//! | [`suite`] | The fixed set of standard runs |
 //! | [`report`], [`report_file`], [`html`] | Report types, their JSON files, and their HTML rendering |
 //! | [`error`] | Errors that prevent or invalidate a run |
 //! | `fixtures` | Sample runs and reports for tests |
@@ -78,7 +77,6 @@ pub mod report_file;
 pub mod run;
 pub mod settings;
 pub mod store;
-pub mod suite;
 pub mod values;
 pub mod verify;
 pub mod ycsb;

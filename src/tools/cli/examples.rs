@@ -375,24 +375,12 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
-        "bench suite",
-        &[
-            ("quorate bench suite", "Write report.json and report.html to target/bench (about three minutes)"),
-            ("quorate bench suite --repeat 3 --out-dir before", "Record one side of a comparison"),
-            ("quorate bench suite --server ./quorate-old --out-dir old", "Run the nodes from another binary"),
-        ],
-    ),
-    (
         "bench compare",
         &[
-            (
-                "quorate bench compare before/report.json after/report.json",
-                "Check whether two reports differ by more than noise",
-            ),
+            ("quorate bench compare before.json after.json", "Check whether two reports differ by more than noise"),
             ("quorate bench compare ./quorate-old ./quorate", "Measure two builds alternately (about five minutes)"),
         ],
     ),
-    ("bench page", &[("quorate bench page put.json --out put.html", "Convert a JSON report to HTML with plots")]),
     (
         "cluster create",
         &[

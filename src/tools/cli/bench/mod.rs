@@ -1,13 +1,11 @@
 //! `quorate bench`: measurement of a cluster's throughput, latency and resource usage.
 
 mod compare;
-mod html;
 mod load;
 mod progress;
 mod report_output;
 mod run;
 mod search;
-mod suite;
 mod table;
 mod target;
 mod timeline;
@@ -34,9 +32,7 @@ enum BenchCommand {
     Run(Box<run::RunArgs>),
     Search(Box<search::SearchArgs>),
     Timeline(Box<timeline::TimelineArgs>),
-    Suite(suite::SuiteArgs),
     Compare(compare::CompareArgs),
-    Page(html::HtmlArgs),
     Worker(worker::WorkerArgs),
 }
 
@@ -49,9 +45,7 @@ pub(crate) fn run(args: &BenchArgs, connector: &Connector) -> anyhow::Result<Com
         BenchCommand::Run(args) => run::run(args, connector),
         BenchCommand::Search(args) => search::run(args, connector),
         BenchCommand::Timeline(args) => timeline::run(args),
-        BenchCommand::Suite(args) => suite::run(args),
         BenchCommand::Compare(args) => compare::run(args),
-        BenchCommand::Page(args) => html::run(args),
         BenchCommand::Worker(args) => worker::run(args, connector),
     }
 }

@@ -1,6 +1,6 @@
 //! Output of benchmark reports to standard output and to JSON and HTML files.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
@@ -14,7 +14,7 @@ use super::super::output;
 /// Command-line arguments that select the format and output files of a benchmark report.
 #[derive(Debug, Clone, Args)]
 pub(super) struct OutputArgs {
-    /// Also write the report to a JSON file, for `quorate bench compare` and `quorate bench page`.
+    /// Also write the report to a JSON file, for `quorate bench compare`.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Also write the report as a self-contained HTML page with plots.
@@ -33,34 +33,24 @@ impl OutputArgs {
         })
     }
 
-    /// Writes the report to the requested files and prints it, either as JSON or formatted by `table`.
+    /// Writes the report to the requested files and prints it, either as JSON or formatted by `table`. The
+    /// outcome is a failure if any run is invalid.
     pub(super) fn publish(
         &self,
         report: &Report,
         table: impl FnOnce(&Report) -> String,
     ) -> anyhow::Result<CommandOutcome> {
-        write(report, self.out.as_deref(), self.html.as_deref())?;
+        if let Some(path) = &self.out {
+            report.write(path)?;
+        }
+        if let Some(path) = &self.html {
+            report_file::write(path, &html::render(report))?;
+        }
         match self.json {
             true => output::print_json(&serde_json::to_value(report)?)?,
             false => output::print(table(report).as_bytes())?,
         }
-        Ok(outcome(report))
+        let is_valid = report.runs.iter().all(|run| run.invalid.is_empty());
+        Ok(if is_valid { CommandOutcome::Success } else { CommandOutcome::Failed })
     }
-}
-
-/// Writes a report to the given JSON and HTML files.
-pub(super) fn write(report: &Report, json: Option<&Path>, html: Option<&Path>) -> anyhow::Result<()> {
-    if let Some(path) = json {
-        report.write(path)?;
-    }
-    if let Some(path) = html {
-        report_file::write(path, &html::render(report))?;
-    }
-    Ok(())
-}
-
-/// Returns the command's outcome, which is a failure if any run in the report is invalid.
-pub(super) fn outcome(report: &Report) -> CommandOutcome {
-    let is_valid = report.runs.iter().all(|run| run.invalid.is_empty());
-    if is_valid { CommandOutcome::Success } else { CommandOutcome::Failed }
 }

@@ -36,11 +36,6 @@ pub(super) fn render(report: &Report) -> String {
     out
 }
 
-/// Formats a benchmark report as one table row per run, followed by the cluster, machine and build that produced it.
-pub(super) fn render_suite(report: &Report) -> String {
-    format!("{}\n{}", render_run_table(report), render_environment(report))
-}
-
 /// Formats each run second by second, with the injected faults and their recovery times.
 pub(super) fn render_timeline(report: &Report) -> String {
     let mut out = String::new();
