@@ -98,7 +98,7 @@ sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 
 
 soak: soak-$(or $(SUITE),system) ## long tests; SUITE=system, s3, dynamodb, mixed, unattended or manifests
 
-bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, alternatives, etcd, dynamo, sites, moves, scale or large
+bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, alternatives, etcd, dynamo, sites, moves or large
 
 soak-% bench-%:
 	@echo 'there is no suite "$*"; `make help` lists them' >&2
@@ -298,14 +298,13 @@ bench-dynamo: $(BUILD_SERVER)
 bench-sites: deps-sites $(BUILD_SERVER)
 	@exec python3 -B tests/bench/sites/main.py "$(SERVER)" $(ARGS)
 
-bench-scale: deps
-	@exec cargo bench $(LOCKED) --package quorate --bench scale -- $(ARGS)
+SCALE := cargo bench $(LOCKED) --package quorate --bench scale --
 
-bench-large: deps-plots
-	@make bench-scale ARGS='many-bytes many-items $(ARGS)' 2>&1 | /usr/bin/python3 -B tests/bench/growth.py src/docs/images/growth.png
+bench-large: deps deps-plots
+	@$(SCALE) many-bytes many-items $(ARGS) 2>&1 | /usr/bin/python3 -B tests/bench/growth.py src/docs/images/growth.png
 
-bench-etcd: deps-etcd
-	@exec make bench-scale ARGS='etcd $(ARGS)'
+bench-etcd: deps deps-etcd
+	@exec $(SCALE) etcd $(ARGS)
 
 bench-moves: deps
 	@cargo test $(RELEASE) --test it -- --ignored --nocapture $(call tier,bench-moves)

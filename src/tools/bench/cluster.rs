@@ -72,20 +72,8 @@ pub struct LocalClusterOptions {
     pub s3: bool,
     /// Whether each node serves the DynamoDB API, on the TCP port after that one.
     pub dynamodb: bool,
-    /// Whether the nodes keep feed logs.
-    pub feed_logs: bool,
     /// Additional settings for the `[storage]` section of each node's configuration, as names and string values.
     pub storage: Vec<(&'static str, &'static str)>,
-    /// The offset from a node's real ports to its advertised ports, on which the caller runs a proxy. Zero without one.
-    pub proxy_port_offset: u16,
-}
-
-impl LocalClusterOptions {
-    /// Returns the address that a node advertises if it listens on `real`.
-    #[must_use]
-    pub const fn advertised(&self, real: SocketAddr) -> SocketAddr {
-        SocketAddr::new(real.ip(), real.port() + self.proxy_port_offset)
-    }
 }
 
 impl Default for LocalClusterOptions {
@@ -103,9 +91,7 @@ impl Default for LocalClusterOptions {
             write_quorum: 2,
             s3: false,
             dynamodb: false,
-            feed_logs: true,
             storage: Vec::new(),
-            proxy_port_offset: 0,
         }
     }
 }
@@ -134,11 +120,7 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Starts the nodes, bootstraps the cluster and waits until all N replicas have acknowledged a probe write.
     pub async fn start(options: &LocalClusterOptions) -> Result<Self, LocalClusterError> {
-        Self::start_on(PortBlock::reserve().ok_or(LocalClusterError::NoFreePorts)?, options).await
-    }
-
-    /// Like [`Self::start`], but on ports that the caller has reserved.
-    pub async fn start_on(ports: PortBlock, options: &LocalClusterOptions) -> Result<Self, LocalClusterError> {
+        let ports = PortBlock::reserve().ok_or(LocalClusterError::NoFreePorts)?;
         let mut cluster = Self::prepare(ports, options)?;
         for server in &mut cluster.servers {
             server.start()?;
@@ -163,33 +145,10 @@ impl LocalCluster {
         self.dir.0.join(PROFILE_FILE)
     }
 
-    /// Returns the addresses of the nodes' S3 listeners. They are open only if [`LocalClusterOptions::s3`] is set.
-    pub fn s3_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.addresses.iter().copied()
-    }
-
-    /// Returns the address of a node's DynamoDB listener. It is open only if [`LocalClusterOptions::dynamodb`] is set.
-    #[must_use]
-    pub fn dynamodb_address(&self, node: usize) -> SocketAddr {
-        dynamodb_address(self.ports.control(node))
-    }
-
     /// Returns the control address of the node with this index.
     #[must_use]
     pub fn control_address(&self, node: usize) -> SocketAddr {
         self.ports.control(node)
-    }
-
-    /// Returns the addresses of the nodes' HTTP listeners.
-    #[must_use]
-    pub fn http_addresses(&self) -> Vec<SocketAddr> {
-        (0..self.servers.len()).map(|node| self.ports.http(node)).collect()
-    }
-
-    /// Returns the bearer token for the HTTP API.
-    #[must_use]
-    pub fn http_token(&self) -> &str {
-        &self.http_token
     }
 
     /// Returns the data directory of the node with this name.
@@ -199,7 +158,7 @@ impl LocalCluster {
     }
 
     /// Creates an access key and installs it on every node.
-    pub async fn create_access_key(&self) -> Result<AccessKey, LocalClusterError> {
+    async fn create_access_key(&self) -> Result<AccessKey, LocalClusterError> {
         let (id, secret) = generate_access_key()?;
         self.change_access(&AccessPolicy::new_access_key(principal(), id.clone(), secret.clone(), wall_clock_now()))
             .await?;
@@ -210,12 +169,15 @@ impl LocalCluster {
     pub async fn endpoints(&self, api: Api) -> Result<Option<Endpoints>, LocalClusterError> {
         let (addresses, authentication) = match api {
             Api::Native => return Ok(None),
-            Api::Http => (self.http_addresses(), Authentication::Http(Some(self.http_token.clone()))),
+            Api::Http => (
+                (0..self.addresses.len()).map(|node| self.ports.http(node)).collect(),
+                Authentication::Http(Some(self.http_token.clone())),
+            ),
             Api::DynamoDb => (
-                (0..self.servers.len()).map(|node| self.dynamodb_address(node)).collect(),
+                self.addresses.iter().copied().map(dynamodb_address).collect(),
                 Authentication::DynamoDb(self.create_access_key().await?),
             ),
-            Api::S3 => (self.s3_addresses().collect(), Authentication::S3(self.create_access_key().await?)),
+            Api::S3 => (self.addresses.clone(), Authentication::S3(self.create_access_key().await?)),
         };
         let urls = addresses.iter().map(|address| format!("http://{address}")).collect();
         Ok(Some(Endpoints { urls, ca: None, authentication }))
@@ -298,7 +260,7 @@ impl LocalCluster {
             let http = ports.http(number.into());
             dir.write(&format!("{name}.toml"), &render_config(options, &name, control, http))?;
             servers.push(ServerProcess::new(&name, &program, &dir.0));
-            addresses.push(options.advertised(control));
+            addresses.push(control);
         }
         addresses.truncate(options.nodes.into());
         let client = issue_credentials(&ca, &dir, "client", Role::Client((&principal()).into()))?;
@@ -417,13 +379,11 @@ const fn dynamodb_address(control: SocketAddr) -> SocketAddr {
 
 fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr, http: SocketAddr) -> String {
     let LocalClusterOptions { durability, shards, .. } = options;
-    let advertise = options.advertised(control);
-    let s3 = if options.s3 { format!("[s3]\nlisten = \"{advertise}\"\ntls = \"off\"\n") } else { String::new() };
+    let s3 = if options.s3 { format!("[s3]\nlisten = \"{control}\"\ntls = \"off\"\n") } else { String::new() };
     let dynamodb = match options.dynamodb {
         true => format!("[dynamodb]\nlisten = \"{}\"\ntls = \"off\"\n", dynamodb_address(control)),
         false => String::new(),
     };
-    let feed = if options.feed_logs { "" } else { "[feed]\nbytes_max = \"0 B\"\n" };
     // The cache sizes are fixed, so that results do not depend on the memory of the machine.
     let caches = [("block_cache", "256 MiB"), ("item_cache", "64 MiB"), ("write_buffers", "256 MiB")];
     let caches = if options.storage.iter().any(|(name, _)| *name == "memory") { &[][..] } else { &caches };
@@ -431,12 +391,12 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
     let storage: Vec<_> = storage.iter().map(|(name, value)| format!("{name} = \"{value}\"\n")).collect();
     let storage = storage.concat();
     format!(
-        "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\nadvertise = \"{advertise}\"\n\
+        "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\nadvertise = \"{control}\"\n\
          shards = {shards}\n\
          durability = \"{durability}\"\n\
          [tls]\ncertificate = \"{name}.crt\"\nkey = \"{name}.key\"\nca = \"{CERTIFICATE_FILE}\"\n\
          [http]\nlisten = \"{http}\"\n[storage]\ndisk_reserve = \"64 MiB\"\n{storage}\
-         [log]\nlevel = \"error\"\n{s3}{dynamodb}{feed}"
+         [log]\nlevel = \"error\"\n{s3}{dynamodb}"
     )
 }
 

@@ -1,4 +1,4 @@
-//! The cost and speed of linearizable tables, compared with ordinary tables and with etcd.
+//! The speed of a linearizable table, compared with etcd.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -11,8 +11,7 @@ use quorate_client::{ClientError, Context, Versions};
 use crate::cluster::{Cluster, Servers, Usage, default_nodes};
 use crate::etcd::{EtcdClient, EtcdCluster, EtcdItem, MEMBERS};
 use crate::load::{Keys, Round, closed_loop, for_each, get, scatter, value};
-use crate::requests::report_cpu;
-use crate::{Options, ROUNDS, median, report_at_least};
+use crate::{Options, ROUNDS, median, report};
 
 const LINEARIZABLE: Keys = Keys::Distinct("items.cas");
 const KEY_COUNT: u64 = 20_000;
@@ -60,42 +59,24 @@ impl Counter<Context> {
     }
 }
 
-/// A table with a cluster of its own, so that its background work is not attributed to another table.
-struct Table {
-    cluster: Cluster,
-    keys: Keys,
-}
-
-impl Table {
-    async fn start(options: &Options, keys: Keys) -> Result<Self> {
-        Ok(Self { cluster: Cluster::start(&default_nodes(options)).await?, keys })
-    }
-}
-
-impl Servers for Table {
-    fn usage(&self) -> Result<Usage> {
-        self.cluster.usage()
-    }
-}
-
-impl Store for Table {
+impl Store for Cluster {
     type Token = Context;
 
     async fn read(&self, item: u64) -> Result<()> {
-        get(&self.cluster.client, self.keys.address(item)).await
+        get(&self.client, LINEARIZABLE.address(item)).await
     }
 
     async fn write(&self, item: u64, token: Context, value: Bytes) -> Result<Context> {
-        Ok(self.cluster.client.put(self.keys.address(item), value).context(&token).send().await?.context)
+        Ok(self.client.put(LINEARIZABLE.address(item), value).context(&token).send().await?.context)
     }
 
     async fn read_counter(&self) -> Result<Counter<Context>> {
-        Counter::from_versions(&self.cluster.client.get(self.keys.address(COUNTER)).send().await?)
+        Counter::from_versions(&self.client.get(LINEARIZABLE.address(COUNTER)).send().await?)
     }
 
     async fn try_increment(&self, _: u64, known: &mut Counter<Context>) -> Result<bool> {
         let count = known.count + 1;
-        let put = self.cluster.client.put(self.keys.address(COUNTER), count.to_string());
+        let put = self.client.put(LINEARIZABLE.address(COUNTER), count.to_string());
         let result = put.context(&known.token).send().await;
         let is_applied = result.is_ok();
         *known = match result {
@@ -209,45 +190,21 @@ impl<S: Store> Workload<S> {
     }
 }
 
-pub(crate) async fn cpu_cost(options: &Options) -> Result<()> {
-    let plain = Workload::load(options, Table::start(options, Keys::Distinct("items")).await?).await?;
-    let cas = Workload::load(options, Table::start(options, LINEARIZABLE).await?).await?;
-    // New items would evict the others from the cache.
-    let (growing, next_item) = (Cluster::start(&default_nodes(options)).await?, Cell::new(0));
-    let create = async |(): &mut (), number| {
-        let address = LINEARIZABLE.address(next_item.replace(next_item.get() + 1));
-        Ok(growing.client.put(address, value(number, VALUE_BYTES)).if_absent().send().await.map(drop)?)
-    };
-    let [mut gets, mut reads, mut puts, mut writes, mut creates] = [const { Vec::new() }; 5];
-    for _ in 0..ROUNDS {
-        gets.push(plain.reads().await?.per_operation.cpu_us);
-        reads.push(cas.reads().await?.per_operation.cpu_us);
-        puts.push(plain.writes().await?.per_operation.cpu_us);
-        writes.push(cas.writes().await?.per_operation.cpu_us);
-        creates.push(closed_loop(&growing, cas.duration, &mut [(); IN_FLIGHT], create).await?.per_operation.cpu_us);
-    }
-    report_cpu("CPU of a `.cas` read / ordinary get", reads, gets, 1.2);
-    report_cpu("CPU of a repeated `.cas` write / ordinary put with context", writes, puts.clone(), 1.4);
-    report_cpu("CPU of a `.cas` create / ordinary put with context", creates, puts, 2.4);
-    Ok(())
-}
-
 pub(crate) async fn versus_etcd(options: &Options) -> Result<()> {
-    let ours = Workload::load(options, Table::start(options, LINEARIZABLE).await?).await?;
+    let ours = Workload::load(options, Cluster::start(&default_nodes(options)).await?).await?;
     let etcd = Etcd { cluster: EtcdCluster::start(&options.dir).await?, spread: Cell::new(1) };
     let theirs = Workload::load(options, etcd).await?;
     let etcd = &theirs.store;
-    compare("Linearizable reads", 2.0, etcd, async || ours.reads().await, async || theirs.reads().await).await?;
+    compare("Linearizable reads", etcd, async || ours.reads().await, async || theirs.reads().await).await?;
     let figure = "Compare-and-set on distinct keys";
-    compare(figure, 1.3, etcd, async || ours.writes().await, async || theirs.writes().await).await?;
+    compare(figure, etcd, async || ours.writes().await, async || theirs.writes().await).await?;
     let figure = format!("Compare-and-set of one key by {COUNTER_CLIENTS} clients");
-    compare(&figure, 1.3, etcd, async || ours.increments().await, async || theirs.increments().await).await
+    compare(&figure, etcd, async || ours.increments().await, async || theirs.increments().await).await
 }
 
 /// Alternates between Quorate, etcd's leader and all etcd members, and compares Quorate with the faster of the two.
 async fn compare(
     figure: &str,
-    target: f64,
     etcd: &Etcd,
     quorate_round: impl AsyncFn() -> Result<Round>,
     etcd_round: impl AsyncFn() -> Result<Round>,
@@ -267,6 +224,6 @@ async fn compare(
         format!("{:.0}/s ({cpu_us:.1} us of CPU)", rate(&rounds))
     });
     let measurements = format!("{quorate}; etcd's leader {leader}, all members {all}");
-    report_at_least(format!("{figure}, Quorate / etcd {}", etcd.cluster.version), ratio, target, measurements);
+    report(format!("{figure}, Quorate / etcd {}", etcd.cluster.version), ratio, measurements);
     Ok(())
 }

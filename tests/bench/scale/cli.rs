@@ -49,12 +49,12 @@ impl<'a> Cli<'a> {
         self.spawn("cluster progress --watch --admin-dir .").await?.map(drop)
     }
 
-    /// Starts a command. The output of an export is discarded.
+    /// Starts a command.
     pub(crate) fn spawn(&self, line: &str) -> JoinHandle<Result<Measurement>> {
         let mut command = Command::new(&self.options.server);
         command.args(["--profile", "admin.toml"]).args(line.split(' ')).env("QUORATE_BACKUP_KEY_FILE", "backup.key");
         command.current_dir(self.cluster.nodes.profile().with_file_name("")).stderr(Stdio::piped());
-        command.stdout(if line == "export" { Stdio::null() } else { Stdio::piped() });
+        command.stdout(Stdio::piped());
         tokio::task::spawn_blocking(move || Measurement::of(command))
     }
 }

@@ -6,18 +6,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use futures_util::future::try_join_all;
 use procfs::process::Process;
 use quorate_bench::cluster::{LocalCluster, LocalClusterOptions};
 use quorate_client::Client;
 
-use crate::http::HttpConnection;
 use crate::{KIB, Options};
 
 /// The longest wait for any condition.
 const WAIT_MAX: Duration = Duration::from_secs(300);
-/// The time after which the metrics of a node show an event, with a margin.
-const METRICS_AGE_MAX: Duration = Duration::from_millis(700);
 /// Servers count as idle if they read and write fewer than `IDLE_BYTES` during this period.
 const IDLE_PERIOD: Duration = Duration::from_secs(3);
 const IDLE_BYTES: usize = 1024 * KIB;
@@ -85,53 +81,16 @@ pub(crate) fn default_nodes(options: &Options) -> LocalClusterOptions {
     }
 }
 
-/// Returns the options for `nodes` model nodes, each of which stores all data.
-pub(crate) fn model_nodes(options: &Options, nodes: u8) -> LocalClusterOptions {
-    LocalClusterOptions {
-        nodes: nodes.into(),
-        replicas: nodes,
-        read_quorum: nodes / 2 + 1,
-        write_quorum: nodes / 2 + 1,
-        partitions: 2,
-        storage: vec![("block_cache", "8 MiB"), ("item_cache", "2 MiB"), ("write_buffers", "32 MiB")],
-        ..default_nodes(options)
-    }
-}
-
 impl Cluster {
     pub(crate) async fn start(options: &LocalClusterOptions) -> Result<Self> {
         let nodes = LocalCluster::start(options).await?;
         Ok(Self { client: Client::connect(nodes.client_options()).await?, nodes })
     }
 
-    /// Opens an HTTP connection to the node with this index.
-    pub(crate) async fn http(&self, node: usize) -> Result<HttpConnection> {
-        HttpConnection::open(self.nodes.http_addresses()[node], Some(self.nodes.http_token())).await
-    }
-
-    /// Returns the sum of a metric over its labels on the node with this index, or one series if `name` has labels.
-    pub(crate) async fn metric(&self, node: usize, name: &str) -> Result<f64> {
-        let page = self.http(node).await?.request("GET", "/metrics", &[]).await?;
-        let samples = str::from_utf8(&page)?.lines().filter_map(|line| line.strip_prefix(name));
-        let samples = samples.filter(|rest| rest.starts_with(['{', ' ']));
-        let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-        values.reduce(|sum, value| sum + value).with_context(|| format!("the node has no metric {name}"))
-    }
-
-    /// Returns the sum of a metric over all nodes, once their caches of it have been refreshed.
-    pub(crate) async fn settled_total(&self, name: &str) -> Result<f64> {
-        tokio::time::sleep(METRICS_AGE_MAX).await;
-        Ok(try_join_all((0..self.nodes.names().len()).map(|node| self.metric(node, name))).await?.iter().sum())
-    }
-
-    /// Returns the total size of a node's table files, blob files and chunk files.
+    /// Returns the total size of a node's table files and blob files.
     pub(crate) fn stored_bytes(&self, node: &str) -> Result<f64> {
-        let dir = self.nodes.data_dir(node);
-        let chunks = dir.join("chunks");
-        let is_data = |path: &Path| {
-            path.starts_with(&chunks) || path.extension().is_some_and(|suffix| suffix == "sst" || suffix == "blob")
-        };
-        Ok(file_bytes(&dir, &is_data)? as f64)
+        let is_data = |path: &Path| path.extension().is_some_and(|suffix| suffix == "sst" || suffix == "blob");
+        Ok(file_bytes(&self.nodes.data_dir(node), &is_data)? as f64)
     }
 
     /// Waits until flushes, compactions and repairs have ended.

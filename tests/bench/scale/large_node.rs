@@ -14,20 +14,17 @@ use quorate_bench::cluster::{LocalClusterOptions, NodeAction};
 use rustix::fs::{Advice, fadvise};
 
 use crate::cli::Cli;
-use crate::cluster::{Cluster, Servers as _, Usage, model_nodes, wait_for};
+use crate::cluster::{Cluster, Servers as _, Usage, default_nodes, wait_for};
 use crate::load::{Keys, closed_loop, fill, get, scatter};
-use crate::requests::report_cpu;
-use crate::{KIB, MIB, Options, ROUNDS, mib, report};
+use crate::{KIB, MIB, Options, ROUNDS, median, mib, report};
 
 const KEYS: Keys = Keys::Tens("items");
-/// The factor by which the cost of an item may rise with ten times the data.
-const TARGET: f64 = 1.5;
 
 pub(crate) async fn growth(options: &Options, items: u64, value_bytes: usize) -> Result<()> {
     let tenth = options.scaled(items / 100) * 10;
     let figure = |name: &str| format!("{name}, {} / {tenth} items of {value_bytes} B", 10 * tenth);
     let compare = |name: &str, large: Cost, small: Cost| {
-        report(figure(name), large.value / small.value, TARGET, format!("{}; {}", large.text, small.text));
+        report(figure(name), large.value / small.value, format!("{}; {}", large.text, small.text));
     };
     let mut small = LoadedNode::start(options, value_bytes).await?;
     let mut large = LoadedNode::start(options, value_bytes).await?;
@@ -42,10 +39,12 @@ pub(crate) async fn growth(options: &Options, items: u64, value_bytes: usize) ->
             large_costs.push(large.read(read).await?.cpu_us);
             small_costs.push(small.read(read).await?.cpu_us);
         }
-        report_cpu(&figure(name), large_costs, small_costs, TARGET);
+        let large_us = median(large_costs);
+        let small_us = median(small_costs);
+        report(figure(name), large_us / small_us, format!("{large_us:.1} us; {small_us:.1} us"));
     }
     let peak = large.peak_memory()?;
-    report("Peak RSS / memory setting", peak / (2048 * MIB) as f64, 1.0, mib(peak));
+    report("Peak RSS / memory setting", peak / (2048 * MIB) as f64, mib(peak));
     compare("Time from `kill -9` to a get", large.restart().await?, small.restart().await?);
     compare("CPU per item of a backup", large.back_up().await?, small.back_up().await?);
     compare("CPU per item of a move", large.move_half().await?, small.move_half().await?);
@@ -76,8 +75,15 @@ struct LoadedNode<'a> {
 
 impl<'a> LoadedNode<'a> {
     async fn start(options: &'a Options, value_bytes: usize) -> Result<Self> {
-        let storage = vec![("memory", "2 GiB")];
-        let nodes = LocalClusterOptions { spare_nodes: 1, partitions: 64, storage, ..model_nodes(options, 1) };
+        let nodes = LocalClusterOptions {
+            nodes: 1,
+            spare_nodes: 1,
+            replicas: 1,
+            read_quorum: 1,
+            write_quorum: 1,
+            storage: vec![("memory", "2 GiB")],
+            ..default_nodes(options)
+        };
         let cluster = Cluster::start(&nodes).await?;
         let dir = cluster.nodes.data_dir("n1");
         thread::spawn(move || {

@@ -1,8 +1,7 @@
-//! Keys, values, and closed-loop and open-loop load.
+//! Keys, values, and closed-loop load.
 
 use std::cell::Cell;
 use std::ops::Range;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -17,17 +16,13 @@ use crate::MIB;
 use crate::cluster::{Servers, Usage};
 
 /// The time limit of a write while data is loaded, which must outlast a write stall.
-pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// Open-loop requests beyond this number wait in the load generator. The wait counts toward their latency.
-const IN_FLIGHT_MAX: usize = 512;
+const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A numbering of the items of the named table.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Keys {
     /// Each item has its own key.
     Distinct(&'static str),
-    /// All items are sort keys of one key.
-    Wide(&'static str),
     /// Each key has ten items.
     Tens(&'static str),
 }
@@ -37,7 +32,6 @@ impl Keys {
         let name: Bytes = format!("{number:012}").into();
         let address = match self {
             Self::Distinct(table) => Address::new(table.into(), name, Bytes::new()),
-            Self::Wide(table) => Address::new(table.into(), "wide".into(), name),
             Self::Tens(table) => Address::new(table.into(), name.slice(..11), name.slice(11..)),
         };
         address.expect("the names are within the limits")
@@ -112,36 +106,4 @@ pub(crate) async fn closed_loop<W>(
         per_second: count / started.elapsed().as_secs_f64(),
         per_operation: Usage { cpu_us: cpu_us / count, read: read / count, written: written / count },
     })
-}
-
-/// Starts `rate` requests per second, and returns their latencies in that order. Latency is measured from the time at
-/// which a request was due.
-pub(crate) async fn open_loop(
-    rate: u64,
-    seconds: u64,
-    request: &impl AsyncFn(u64) -> Result<()>,
-) -> Result<Vec<Duration>> {
-    let (sender, mut schedule) = tokio::sync::mpsc::unbounded_channel();
-    // tokio's timers would add up to a millisecond to every request, which would flatter the ratio.
-    thread::spawn(move || {
-        let started = Instant::now();
-        (0..rate * seconds).try_for_each(|number| {
-            let due = started + Duration::from_micros(number * 1_000_000 / rate);
-            thread::sleep(due.saturating_duration_since(Instant::now()));
-            sender.send((number, due))
-        })
-    });
-    let mut latencies: Vec<(u64, Duration)> = stream::poll_fn(|cx| schedule.poll_recv(cx))
-        .map(async |(number, due)| request(number).await.map(|()| (number, due.elapsed())))
-        .buffer_unordered(IN_FLIGHT_MAX)
-        .try_collect()
-        .await?;
-    latencies.sort_unstable();
-    Ok(latencies.into_iter().map(|(_, latency)| latency).collect())
-}
-
-/// Returns the 99th percentile in milliseconds.
-pub(crate) fn p99_ms(mut latencies: Vec<Duration>) -> f64 {
-    latencies.sort_unstable();
-    latencies[latencies.len() * 99 / 100].as_secs_f64() * 1e3
 }

@@ -39,6 +39,10 @@ fn index_is_built_online_and_expired_items_leave_it() {
     let ttl = json!({ "Enabled": true, "AttributeName": "expires" });
     call("UpdateTimeToLive", json!({ "TableName": "things", "TimeToLiveSpecification": ttl }));
     wait_for_count(1);
+    wait_for_slowly("the expired items are counted", || {
+        let count: f64 = (0..3).map(|node| cluster.http(node).metric("quorate_dynamodb_expired_items_total")).sum();
+        if count > 0.0 { Ok(()) } else { Err(format!("the count is {count}")) }
+    });
 
     let verify = |line: &str| cluster.quorate().args(["dynamodb", "verify"]).args(line.split(' ')).run();
     let report = verify("things --admin ops --json").expect_code(0).json();
