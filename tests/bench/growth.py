@@ -1,4 +1,4 @@
-"""Plots the costs of a large node against its size, for src/docs/reference/benchmarks-scale.md.
+"""Plots the costs of a large node against its size, for src/docs/reference/benchmarks.md.
 
 Usage: growth.py FILE
 

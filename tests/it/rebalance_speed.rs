@@ -1,7 +1,7 @@
 //! Measures the speed of partition transfers and their effect on request latency: to a new node, to a replaced disk,
 //! during healing, and from three replicas to five.
 //!
-//! The figures are not asserted. `make bench SUITE=moves` prints them, and `src/docs/reference/benchmarks-scale.md`
+//! The figures are not asserted. `make bench SUITE=moves` prints them, and `src/docs/reference/benchmarks.md`
 //! has the results for one machine.
 
 use std::fs;
