@@ -201,6 +201,8 @@ impl ObjectCondition {
             TargetWrite::Canceled if *self == Self::None && (commit.new.is_some() || commit.is_versioned) => {
                 Err(ObjectError::Contended)
             }
+            // The other attempt may have succeeded without a write, before versioning was enabled.
+            TargetWrite::Canceled if *self == Self::Absent && commit.new.is_none() => Err(ObjectError::Contended),
             TargetWrite::Canceled if *self == Self::None => Ok(CommitOutcome::Superseded),
             TargetWrite::Canceled | TargetWrite::ConditionFailed(_) => Err(ObjectError::ConditionFailed(self.clone())),
         }

@@ -276,6 +276,17 @@ fn attempts_of_one_request_add_one_version_and_return_its_id() {
     }
 }
 
+/// Regression test: the third attempt reported that the absent object exists.
+#[test]
+fn delete_if_absent_that_is_retried_across_the_enabling_does_not_fail_its_condition() {
+    let fixture = Fixture::new();
+    let retry = fixture.attempt("request", Attempt::Repeat);
+    let delete = || poll_once(retry.objects.delete(&retry.bucket, &object_name("a"), &ObjectCondition::Absent));
+    assert_eq!(delete().unwrap(), Deletion::Absent);
+    fixture.enable();
+    assert!(matches!(delete(), Err(ObjectError::Contended)));
+}
+
 /// The first completion applies without a reply, so it leaves its upload record.
 #[test]
 fn repeated_completion_never_gives_two_versions_the_same_chunks() {
