@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_protocol::types::{OBJECTS_TABLE, VERSIONS_TABLE};
+use quorate_protocol::types::{OBJECT_GC_TABLE, OBJECTS_TABLE, VERSIONS_TABLE};
 
 use super::S3Cluster;
 use crate::clock_skew::{clock_shim, set_clock};
@@ -66,13 +66,40 @@ fn skip_time(s3: &mut S3Cluster, ahead: i64) {
     s3.cluster.wait_all_ready();
 }
 
-/// Waits until the bucket `history` has this many items in `table`.
-fn wait_for_items(s3: &S3Cluster, table: &str, expected: usize) {
-    wait_for_slowly(&format!("{table} has {expected} items"), || {
+/// Returns the items of the bucket `history` in `table`, as lines of JSON.
+fn list_items(s3: &S3Cluster, table: &str) -> Vec<String> {
+    wait_for_slowly(&format!("{table} is listed"), || {
         let listed = s3.cluster.quorate().args(["range", "history", "--table", table, "--json"]).run();
-        let count = listed.text().lines().count();
-        if matches!(listed.code, Some(0 | 4)) && count == expected { Ok(()) } else { Err(listed.to_string()) }
+        match listed.code {
+            Some(0 | 4) => Ok(listed.text().lines().map(String::from).collect()),
+            _ => Err(listed.to_string()),
+        }
+    })
+}
+
+fn wait_for_items(s3: &S3Cluster, table: &str, expected: usize) {
+    wait_for_slowly(&format!("{table} has {expected} items"), || match list_items(s3, table) {
+        items if items.len() == expected => Ok(()),
+        items => Err(items.join("\n")),
     });
+}
+
+/// Advances the clocks from `ahead` until object GC has no work left, and returns their new offset. It can take several
+/// rounds, because a collector postpones a check if another one has changed the same head meanwhile.
+fn finish_gc(s3: &mut S3Cluster, mut ahead: i64) -> i64 {
+    const ROUNDS_MAX: usize = 8;
+    for _ in 0..ROUNDS_MAX {
+        let due = list_items(s3, OBJECT_GC_TABLE);
+        if due.is_empty() {
+            return ahead;
+        }
+        ahead += 2 * HOUR;
+        skip_time(s3, ahead);
+        wait_for_slowly("the due checks have run", || {
+            list_items(s3, OBJECT_GC_TABLE).into_iter().find(|record| due.contains(record)).map_or(Ok(()), Err)
+        });
+    }
+    panic!("object GC keeps postponing {:?}", list_items(s3, OBJECT_GC_TABLE));
 }
 
 fn wait_for_chunks(s3: &S3Cluster, expected: usize) {
@@ -118,13 +145,13 @@ fn acknowledged_versions_survive_crashes_and_gc_and_leave_nothing_once_deleted()
     let later = 8 * 24 * HOUR;
     skip_time(&mut s3, later);
     wait_for_items(&s3, OBJECTS_TABLE, 1);
-    skip_time(&mut s3, later + 2 * HOUR);
-    wait_for_items(&s3, "quorate.object-garbage", 0);
+    let later = finish_gc(&mut s3, later);
     wait_for_chunks(&s3, PUTS / 2);
-    let clock = format!("LD_PRELOAD={} WALL_CLOCK_AHEAD={}", clock_shim(&s3.cluster), later + 2 * HOUR);
+    let clock = format!("LD_PRELOAD={} WALL_CLOCK_AHEAD={later}", clock_shim(&s3.cluster));
     s3.run_script_with(&format!("{clock} STEP=delete"), SCRIPT);
 
-    skip_time(&mut s3, later + 4 * HOUR);
+    skip_time(&mut s3, later + 2 * HOUR);
+    finish_gc(&mut s3, later + 2 * HOUR);
     for table in [OBJECTS_TABLE, VERSIONS_TABLE] {
         wait_for_items(&s3, table, 0);
     }
