@@ -99,6 +99,10 @@ class Cluster:
         texts = [(directory / file).read_text() for directory in self.proc_directories()]
         return sum(int(re.search(rf"(?m)^{field}:\s+(\d+)", text)[1]) for text in texts)
 
+    def explain_failures(self):
+        """Returns what the servers know about the requests that have failed."""
+        return self.run("tail", "--lines=10", *(f"n{node}.log" for node in self.processes))
+
     def compiler_threads(self):
         threads = []
         for directory in self.proc_directories():
@@ -155,6 +159,9 @@ class Quorate(Cluster):
             "AWS_ACCESS_KEY_ID": key["access_key"],
             "AWS_SECRET_ACCESS_KEY": key["secret_key"],
         }
+
+    def explain_failures(self):
+        return self.run(self.program, "--profile=admin.toml", "trace", "--failed")
 
     def command(self, node):
         return [self.program, "server", f"--config=n{node}.toml"]

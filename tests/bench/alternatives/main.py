@@ -54,6 +54,12 @@ def print_header(*names):
     print("|---" * len(names) + "|")
 
 
+def report_failures(cluster, workload, count):
+    """Prints the causes of failed requests, before later rounds displace their traces."""
+    if count:
+        print(f"{count} requests of {workload} failed:\n{cluster.explain_failures()}", file=sys.stderr)
+
+
 class Comparison:
     """Both clusters, and the one JVM that drives them."""
 
@@ -95,6 +101,7 @@ class Comparison:
         result = self.finish_round()
         time.sleep(SETTLE_SECONDS)
         after = self.cluster(api).counters()
+        report_failures(self.cluster(api), f"{workload} through {api}", result["failed"])
         return result | {name: (after[name] - before[name]) / result["count"] for name in after}
 
     def warm_up(self):
@@ -153,6 +160,7 @@ class Comparison:
             cluster.wait_until_ready()
             figures = f"{result['rate']:.0f}", f"{result['p99']:.0f} ms", f"{result['max']:.0f} ms"
             restart = f"{time.monotonic() - started:.1f} s"
+            report_failures(cluster, f"the failover of {api}", result["failed"])
             print_row(api, *figures, f"{cpu / result['count'] * 1e6:,.0f} us", result["failed"], restart)
 
 
@@ -193,6 +201,7 @@ def print_objects(args):
             for _ in range(args.rounds):
                 for cluster, rounds in results.items():
                     rounds.append(measure_objects(args, cluster, credentials[cluster], workload))
+                    report_failures(cluster, workload, rounds[-1]["failed"])
             for cluster, rounds in results.items():
                 middle = {name: median(result[name] for result in rounds) for name in rounds[0]}
                 figures = f"{middle['rate']:,.0f}", f"{middle['time']:.2f} ms", f"{middle['cpu']:.3f} ms"
