@@ -98,7 +98,7 @@ sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 
 
 soak: soak-$(or $(SUITE),system) ## long tests; SUITE=system, s3, dynamodb, mixed, unattended or manifests
 
-bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, alternatives, etcd, dynamo, sites, moves or large
+bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, alternatives, etcd, dynamo, sites, moves, costs or large
 
 soak-% bench-%:
 	@echo 'there is no suite "$*"; `make help` lists them' >&2
@@ -119,17 +119,32 @@ image: build-release
 # The check for known vulnerabilities comes before the long build. Only SKIP_ADVISORIES=1 omits it.
 ADVISORIES := $(if $(filter 1,$(SKIP_ADVISORIES)),,advisories)
 
+# The architectures of a release, such as ARCH='x86_64 aarch64'. Only aarch64 can be built on another processor.
+HOST := $(shell uname -m)
+ARCH := $(HOST)
 OPTIMIZED := target/optimized/quorate
+CROSS := target/aarch64/quorate
+# An unknown architecture has no rule. The native binary comes last, so that the local image with the release's tag runs.
+RELEASED := $(patsubst aarch64,$(CROSS),$(filter-out $(HOST),$(ARCH))) $(if $(filter $(HOST),$(ARCH)),$(OPTIMIZED))
 # The process tests that check histories under faults and need no third-party client.
 RELEASE_TESTS := cas_chaos:: chaos::cluster_converges_ objects::upload_ snapshots::backups_after_each_fault_
 
-release: $(ADVISORIES) deps-release ## all artifacts, with profile-guided optimization, in target/dist
-	.ci/preflight disk 8 release
+release: $(ADVISORIES) deps-release $(RELEASED) ## all artifacts, in target/dist; ARCH='x86_64 aarch64' adds ARM
 	rm -rf target/dist
-	deploy/optimize $(OPTIMIZED)
-	NEW_QUORATE="$$PWD/$(OPTIMIZED)" make process FILTER='$(RELEASE_TESTS)' ARGS='--ignored --test-threads 1'
-	deploy/release $(OPTIMIZED) target/dist
+	deploy/release $(RELEASED) target/dist
 	[[ -n "$(ADVISORIES)" ]] || echo '*** release: SKIPPED the check for known vulnerabilities (SKIP_ADVISORIES=1)' >&2
+
+.PHONY: $(OPTIMIZED) $(CROSS)
+
+$(OPTIMIZED): deps-release
+	.ci/preflight disk 8 release
+	deploy/optimize $@
+	NEW_QUORATE="$$PWD/$@" make process FILTER='$(RELEASE_TESTS)' ARGS='--ignored --test-threads 1'
+
+$(CROSS): deps-cross
+	.ci/preflight disk 8 release
+	deploy/cross $@
+	AARCH64_QUORATE="$$PWD/$@" make process FILTER="$(call tier,cross)" ARGS=--ignored
 
 book: deps-book ## the manual, in target/book
 	mdbook build src/docs
@@ -294,6 +309,9 @@ bench-alternatives: deps-cassandra deps-plots $(BUILD_SERVER)
 
 bench-dynamo: $(BUILD_SERVER)
 	@exec python3 -B tests/bench/dynamo.py "$(SERVER)"
+
+bench-costs: $(BUILD_SERVER)
+	@exec python3 -B tests/bench/costs.py "$(SERVER)"
 
 bench-sites: deps-sites $(BUILD_SERVER)
 	@exec python3 -B tests/bench/sites/main.py "$(SERVER)" $(ARGS)

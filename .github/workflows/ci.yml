@@ -1,4 +1,4 @@
-# Runs all test tiers on each push. A tag such as v0.4.0 also publishes the release artifacts and the manual.
+# Runs all test tiers on each push. A tag such as v0.5.0 also publishes the release artifacts and the manual.
 # `make check` lints this file, but it has not run on GitHub yet. See src/docs/internals/releasing.md.
 name: CI
 
@@ -33,7 +33,7 @@ jobs:
           rustup component add clippy rustfmt
       - run: .ci/run
       - if: github.ref_type == 'tag'
-        run: make release book
+        run: make release book ARCH='x86_64 aarch64'
       - if: github.ref_type == 'tag'
         uses: actions/upload-artifact@v4
         with:

@@ -162,6 +162,7 @@ mod pages;
 mod port_mapping;
 mod preflight;
 mod process_faults;
+mod processors;
 mod production;
 mod prometheus;
 mod python;

@@ -32,7 +32,7 @@ grep -q '^ExecStart=/usr/local/bin/quorate ' "$name/lib/systemd/system/quorate.s
 
 # The bill of materials is reproducible, and agrees with the license texts and with the source paths in the binary.
 released=$(date --utc --date "$(sed -n "s/^## $version - //p" "$name/share/doc/quorate"/CHANGELOG.md)" +%s)
-SOURCE_DATE_EPOCH=$released "$deploy/sbom" | cmp - "dist/$name.cdx.json"
+SOURCE_DATE_EPOCH=$released "$deploy/sbom" "$(rustc --print host-tuple)" | cmp - "dist/$name.cdx.json"
 python3 - "dist/$name.cdx.json" "$name" "$version" <<'PYTHON'
 import json, re, sys
 from pathlib import Path

@@ -8,8 +8,8 @@
 //!     expected.json      the contents as that build read them, and the fields of `Dataset`
 //! ```
 //!
-//! The fixture `current` has the formats of this build. That of 0.4.0 has only a backup, and one data directory that
-//! must be refused. Certificates would expire, so each run issues new ones for the same IDs.
+//! The fixture of 0.4.0 has only a backup, and one data directory that must be refused. Certificates would expire, so
+//! each run issues new ones for the same IDs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,8 +30,8 @@ use crate::wait_for;
 
 /// The directory of the fixtures, relative to the package root, in which Cargo runs tests.
 const RELEASES: &str = "tests/data/releases";
-/// The name of the fixture that has the formats of this build.
-const CURRENT: &str = "current";
+/// The first release whose data directories and exports must stay readable.
+const FIRST_STABLE: &str = "0.5.0";
 
 /// The files that one build wrote.
 struct Fixture {
@@ -154,7 +154,7 @@ fn data_directory_of_0_4_0_is_refused_unchanged() {
 
 #[test]
 fn released_data_directories_open_and_accept_writes() {
-    let fixture = Fixture::load(CURRENT);
+    let fixture = Fixture::load(FIRST_STABLE);
     let mut cluster = prepare_cluster();
     fixture.copy("data", &cluster.path(""));
     cluster.enable_dynamodb();
@@ -201,12 +201,12 @@ fn backup_of_0_4_0_restores_completely() {
 
 #[test]
 fn released_backups_restore_and_accept_another_backup() {
-    assert_backup_restores(&Fixture::load(CURRENT));
+    assert_backup_restores(&Fixture::load(FIRST_STABLE));
 }
 
 #[test]
 fn released_exports_import() {
-    let fixture = Fixture::load(CURRENT);
+    let fixture = Fixture::load(FIRST_STABLE);
     let site = Site::small();
     fixture.copy("export", &site.cluster.path(""));
     let files = files_below(&fixture.path.join("export"));
@@ -222,11 +222,12 @@ fn released_exports_import() {
     assert_same(&found, &expected);
 }
 
-/// Replaces the fixture `current`.
+/// Writes the fixture of this release.
 #[test]
 #[ignore = "manual: writes to the source tree"]
 fn write_release_fixture() {
-    let target = std::path::absolute(RELEASES).unwrap().join(CURRENT);
+    let target = std::path::absolute(RELEASES).unwrap().join(env!("CARGO_PKG_VERSION"));
+    assert!(!target.exists(), "{} exists, and the fixture of a published release must not change", target.display());
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     assert_eq!(host.trim(), "localhost", "SST files record the host name; see releasing.md#fixtures");
 
@@ -255,7 +256,7 @@ fn write_release_fixture() {
     let files = files_below(&directory.join("out/data"));
     assert!([".sst", ".blob", ".log"].iter().all(|suffix| files.iter().any(|file| file.ends_with(suffix))));
     run(&format!("cp -r '{}' out/backup && find out -type d -empty -delete", repository.dir.path().display()));
-    run(&format!("rm -rf '{0}' && cp -r out '{0}'", target.display()));
+    run(&format!("cp -r out '{}'", target.display()));
 }
 
 /// Starts a cluster with every kind of data. Also returns the first fields of `expected.json`.

@@ -24,7 +24,7 @@ from ._table import AsyncTable
 from ._values import NEVER, Deletion, Item, Resolution, TableInfo, TableSettings, WriteResult
 from ._watch import AsyncWatch, Change, Checkpoint
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "AccessDenied", "AsyncBatch", "AsyncClient", "AsyncLock", "AsyncRecord", "AsyncRow", "AsyncSet", "AsyncTable",
