@@ -97,18 +97,26 @@ def run_guide(port):
     write_export(gzip.compress(lines(*map(item, range(1000)))), 1000, root="orders-export")
     s3 = boto3.client("s3")
     s3.create_bucket(Bucket="photos")
-    s3.put_object(Bucket="photos", Key="cat", Body=b"cat", Metadata={"owner": "ada"})
+    s3.put_object(Bucket="photos", Key="cat", Body=b"cat", Metadata={"owner": "ada"}, Tagging="kind=pet")
+    s3.put_object(Bucket="photos", Key="folder/")
+    rule = {"ID": "tmp", "Status": "Enabled", "Filter": {"Prefix": "tmp/"}, "Expiration": {"Days": 1}}
+    s3.put_bucket_lifecycle_configuration(Bucket="photos", LifecycleConfiguration={"Rules": [rule]})
     guide = (pathlib.Path(__file__).parents[4] / "src/docs/guide/migrating.md").read_text()
     guide = guide.replace("--base-port 7400", f"--base-port {port}")
     blocks = re.findall(r"```(sh|hcl)\n(.*?)```", guide, re.DOTALL)
     steps = [code if language == "sh" else f"cat >main.tf <<'END'\n{code}END\n" for language, code in blocks]
     setup = """
-    export RCLONE_CONFIG=rclone.conf
+    export RCLONE_CONFIG=rclone.conf MC_CONFIG_DIR=mc
     OLD_ENDPOINT=$AWS_ENDPOINT_URL_S3 OLD_KEY_ID=$AWS_ACCESS_KEY_ID OLD_SECRET=$AWS_SECRET_ACCESS_KEY
+    mc alias set old "$OLD_ENDPOINT" "$OLD_KEY_ID" "$OLD_SECRET" && mc anonymous set download old/photos/cat
     """
     # The last import reads one cluster's bucket, and writes to the other's table.
     checks = """
     aws s3api head-object --bucket photos --key cat | grep -i '"owner": "ada"'
+    aws s3api get-object-tagging --bucket photos --key cat | grep pet
+    aws s3api head-object --bucket photos --key folder/
+    aws s3api get-bucket-lifecycle-configuration --bucket photos | grep tmp/
+    curl -fsS "$AWS_ENDPOINT_URL_S3/photos/cat"
     echo 'terraform {\n required_providers {\n aws = { source = "registry.terraform.io/hashicorp/aws" }\n}\n}' >source.tf
     tofu init -plugin-dir "${DYNAMODB_CLIENTS:?}/plugins"
     tofu apply -auto-approve
