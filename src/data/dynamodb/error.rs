@@ -201,7 +201,11 @@ impl Error {
     /// Refuses a parameter or an operation that AWS has and Quorate lacks.
     pub(crate) fn not_supported(name: &str) -> Self {
         let remedy = match name {
-            "RestoreTableToPointInTime" | "PointInTimeRecoveryEnabled" => "; use `quorate backup restore --before`",
+            "PointInTimeRecoveryEnabled" => {
+                "; schedule backups with `quorate backup run`, whose restore loses the writes since the last backup"
+            }
+            "An enabled SSESpecification" => "; remove it, and encrypt the volumes of the nodes",
+            "RestoreTableToPointInTime" => "; use `quorate backup restore --before`",
             "ExportTableToPointInTime" => "; use `quorate backup restore --before` and `quorate dynamodb export`",
             _ => "",
         };

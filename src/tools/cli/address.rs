@@ -57,5 +57,13 @@ pub(super) fn from_base64(text: &str) -> Option<Bytes> {
 
 /// Parses a table name for clap.
 pub(super) fn parse_table_name(text: &str) -> Result<TableName, String> {
+    // `quorate table list` shows such names.
+    match text.split_once(':') {
+        Some(("dynamodb", _)) => {
+            return Err("reach a DynamoDB table through its API, as with `aws dynamodb`".to_owned());
+        }
+        Some(("bucket", _)) => return Err("reach a bucket through the S3 API, as with `aws s3`".to_owned()),
+        _ => {}
+    }
     TableName::new(Bytes::copy_from_slice(text.as_bytes())).map_err(|error| error.to_string())
 }

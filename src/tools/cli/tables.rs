@@ -133,7 +133,7 @@ struct TableSetArgs {
 ///
 /// Item counts and sizes are approximate, and count one replica. The size includes keys, version metadata and
 /// recent tombstones, and is measured before compression. DynamoDB tables are shown as dynamodb:NAME, with the figures
-/// of `DescribeTable`, which can be minutes old. Buckets are shown as bucket:NAME, with the number and size of their
+/// of `DescribeTable`, which can be a day old. Buckets are shown as bucket:NAME, with the number and size of their
 /// objects at the last measurement.
 #[derive(Debug, Args)]
 struct TableListArgs {
@@ -458,6 +458,9 @@ async fn list(client: &Client, json: bool, owners: &[TableOwner]) -> anyhow::Res
         output::print_stderr("found no table with items or settings");
     } else {
         output::print(TextTable::new(&COLUMNS, rows).to_text().as_bytes())?;
+    }
+    if !listing.dynamodb.is_empty() {
+        output::print_stderr("note: the figures of a DynamoDB table can be a day old, and its TTL is not shown");
     }
     Ok(CommandOutcome::Success)
 }

@@ -169,7 +169,7 @@ impl History {
             current,
             tone: "",
             unit: "from a write to its consumer".to_owned(),
-            summary: format!("{} in {minutes} min", text(merged_dynamodb(&self.points))),
+            summary: format!("mean of {} in {minutes} min", text(merged_dynamodb(&self.points))),
             format: |millis| format_lag(millis).replace(".0", ""),
             is_partial: self.is_partial.clone(),
         }

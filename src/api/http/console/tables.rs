@@ -29,6 +29,7 @@ pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
     });
     let mut elements = Element::paged_table(&COLUMNS, rows, &request.query, &Link::to("tables"))?;
     elements.push(Element::note("The figures come from one replica of each partition, and can lag behind."));
+    elements.push(Element::note("DynamoDB tables and buckets have their own pages in the menu."));
     elements.splice(..0, listing.warnings.iter().map(|warning| Element::finding(TextStyle::Warn, warning)));
     let panels = [Panel::new("", elements), Panel::new("Open an item", vec![Element::Lookup(String::new())])];
     Ok(Page::new("Tables", "Tables", &format!("{} that you may read", plural(tables.len(), "table")), &panels))

@@ -55,6 +55,8 @@ pub(super) struct FileStore {
 impl FileStore {
     pub(super) async fn open(location: Location) -> anyhow::Result<Self> {
         let failure = || format!("cannot open {location}");
+        let is_file = matches!(&location, Location::Directory(path) if path.is_file());
+        ensure!(!is_file, "{location} is a file, but an export of DynamoDB is a directory with {SUMMARY}.json");
         let connect = |retries| location.connect(retries).map_err(anyhow::Error::from_boxed).with_context(failure);
         let listed = connect(RETRIES_ON_OPEN)?.list_with_delimiter(Some(&EXPORTS.into())).await;
         let listed = listed.map_err(|error| match location.remedy(&error) {

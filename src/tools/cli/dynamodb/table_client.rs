@@ -201,6 +201,11 @@ impl Endpoints {
             };
             let reason = format!("no success at {url}: {}", output::error_text(&error));
             let failing_since = self.failing_since.get().unwrap_or_else(Instant::now);
+            if !is_transient && url.scheme_str() == Some("https") {
+                bail!(UnknownOutcome(format!(
+                    "{reason}; check --endpoint-url, and set AWS_CA_BUNDLE to the CA's file"
+                )));
+            }
             if !is_transient || failing_since.elapsed() > self.retry_for {
                 bail!(UnknownOutcome(reason));
             }

@@ -67,6 +67,7 @@ def check_imports():
         GlobalSecondaryIndexes=[{"IndexName": "groups", "KeySchema": key("group"), "Projection": {"ProjectionType": "ALL"}}])
     data = gzip.compress(lines(*items), compresslevel=0)
     for directory, message in [
+        (export_of(*items) / "manifest-files.json", "is a file, but an export"),
         (write_export(data[:-40], 60), r"b.json.gz, line \d+: the file is truncated"),
         (write_export(data, 60, {"md5Checksum": md5(b"")}), "b.json.gz, lines 1 to 60: .*md5Checksum"),
         (write_export(data, 61), "b.json.gz, line 61: the file ends"),
