@@ -143,6 +143,12 @@ impl TableClass {
         matches!(self.owner, TableOwner::ObjectStore | TableOwner::DynamoDb)
     }
 
+    /// Returns whether such a write only moves a record between two items, as a version between its head and its row.
+    #[must_use]
+    pub const fn frees_space_by_moving(self) -> bool {
+        matches!(self.owner, TableOwner::ObjectStore)
+    }
+
     /// Returns whether a write that adds `bytes` is accepted however full the disk is, because deletions begin in this
     /// table: with a GC record, a lifecycle rule or a change of the catalog.
     #[must_use]

@@ -13,7 +13,8 @@
 //!
 //! Some deletions must first store something, such as a record of the deleted item. Such a write has the purpose
 //! `FreeSpace`, and may enlarge its item until an eighth of the reserve is left. After that, it may only add as much as
-//! a tombstone. The last eighth is for the compaction that returns the space.
+//! a tombstone. The last eighth is for the compaction that returns the space. A write that only moves a record between
+//! two items is accepted even then.
 //!
 //! New data is rejected first, because a client can write through another node and a rejected hint does not count
 //! toward W. Copies of acknowledged writes are rejected last, because each missing copy reduces redundancy until

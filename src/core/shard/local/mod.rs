@@ -69,7 +69,7 @@ use quorate_protocol::replica::{
 };
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{VECTOR_ENTRIES_WARN, VERSIONS_WARN};
-use quorate_protocol::types::{Address, PartitionId, WriteId};
+use quorate_protocol::types::{Address, PartitionId, TableClass, WriteId};
 use quorate_protocol::version::{ConflictPolicy, Dot, DueTimes, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, ReplicaVotes};
 use rand_core::Rng;
@@ -438,9 +438,15 @@ impl ShardContext<'_> {
     }
 
     /// Like [`Self::check_space_for_merge`], for a write that frees space.
-    pub(crate) fn check_space_for_freeing(&self, before: usize, after: usize) -> Result<(), Failure> {
+    pub(crate) fn check_space_for_freeing(
+        &self,
+        class: TableClass,
+        before: usize,
+        after: usize,
+    ) -> Result<(), Failure> {
         let DiskSpace { free, reserve } = self.local.disk_space;
         if self.local.disk_level < DiskLevel::Emergency
+            || class.frees_space_by_moving()
             || free > reserve / UNTOUCHED_RESERVE_DIVISOR
             || after <= before + TOMBSTONE_BYTES
         {

@@ -181,12 +181,13 @@ fn vote(
         // Only the value counts, so that reads and deletes keep working on a nearly full disk.
         let bytes = changed.item.value_bytes();
         let before = stored.as_ref().map_or(0, StoredItem::stored_bytes);
+        let class = TableClass::of(ItemKey::table_of(key.as_bytes()));
         let space = match header.purpose() {
             WritePurpose::Store => cx.check_space_for_merge(before, bytes),
-            WritePurpose::FreeSpace => cx.check_space_for_freeing(before, bytes),
+            WritePurpose::FreeSpace => cx.check_space_for_freeing(class, before, bytes),
         };
         if let Err(failure) = space
-            && !TableClass::of(ItemKey::table_of(key.as_bytes())).is_exempt_from_reserve(bytes)
+            && !class.is_exempt_from_reserve(bytes)
         {
             return Err(failure);
         }

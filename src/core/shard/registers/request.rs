@@ -98,7 +98,7 @@ impl RegisterRequest {
         if self.is_proposed || is_outdated || class.is_exempt_from_reserve(bytes) {
             return false;
         }
-        cx.check_space_for_freeing(item.map_or(0, Siblings::value_bytes), bytes).is_err()
+        cx.check_space_for_freeing(class, item.map_or(0, Siblings::value_bytes), bytes).is_err()
     }
 
     /// Applies the request to `state`, and keeps the result until the round has its quorum.

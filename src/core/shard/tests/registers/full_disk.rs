@@ -1,6 +1,6 @@
 //! The writes to internal tables that a full disk accepts.
 
-use quorate_protocol::types::{Expiry, OBJECTS_TABLE, TableName};
+use quorate_protocol::types::{Expiry, OBJECTS_TABLE, TableName, VERSIONS_TABLE};
 use quorate_protocol::wire::WritePurpose;
 
 use super::*;
@@ -52,6 +52,9 @@ fn write_that_frees_space_may_use_all_but_an_eighth_of_the_reserve() {
         (internal.as_str(), 101, WritePurpose::FreeSpace, 10_000, None),
         (internal.as_str(), 100, WritePurpose::FreeSpace, 10_000, Some(DiskFull)),
         (internal.as_str(), 100, WritePurpose::FreeSpace, 100, None),
+        // Regression test: a delete by ID could not move a version between its head and its row.
+        (OBJECTS_TABLE, 0, WritePurpose::FreeSpace, 10_000, None),
+        (VERSIONS_TABLE, 0, WritePurpose::FreeSpace, 10_000, None),
         ("t.cas", 101, WritePurpose::FreeSpace, 1, Some(BadInput)),
     ] {
         let mut scenario = Scenario::new(three_nodes(Durability::Os));
