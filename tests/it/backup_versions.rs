@@ -9,7 +9,7 @@ use futures_util::TryStreamExt as _;
 use quorate_client::{Address, Client, ClientItemStore};
 use quorate_model::objects::{
     BucketConfig, BucketName, Expiration, LifecycleCursor, LifecycleRule, ListOptions, ListedVersion, ObjectCondition,
-    ObjectError, ObjectStore, VersionId, Versioning,
+    ObjectError, ObjectStore, VersionId, Versioning, manifest_address,
 };
 use quorate_model::registers;
 use quorate_protocol::register::{Change, Condition};
@@ -321,6 +321,31 @@ fn later_versions_get_greater_ids_although_the_source_clock_was_ahead() {
     assert!(docs.put("a", b"3") > saved.list()[0].id);
     target.restore(&repository, "latest --resume");
     assert_eq!(docs.summary(), "a: 3 - 2 1");
+}
+
+/// Regression test: the backup succeeded without these versions, so `prune` could delete their last copy.
+#[test]
+fn backup_names_the_versions_of_an_object_whose_head_is_lost() {
+    let site = Site::small();
+    let repository = Repository::local();
+    let docs = Bucket::versioned(&site, "docs");
+    let [oldest, ..] = [b"1", b"2", b"3"].map(|content| docs.put("b", content));
+    // The rows of a shortened name follow those of a greater one.
+    let long = "n".repeat(1_000);
+    docs.fill(&format!("a: 3 2 1; bb: 3 2 1; {long}z: 3 2 1; {long}{}: 3 2 1", "a".repeat(24)));
+    let intact = id(&site.create(&repository));
+    let (bucket, name) = parse_path("docs/b");
+    let store = docs.client.model_store();
+    let head = manifest_address(&bucket, &name);
+    docs.runtime.block_on(registers::write(&store, head, Condition::None, Change::Delete)).unwrap();
+
+    let missing = format!("b (version {oldest}) of bucket docs (last in backup {intact})");
+    for _ in 0..2 {
+        let output = site.backup(&repository, "create --json").run().expect_code(1).expect_stderr(&[&missing]);
+        assert_counts(&output.json(), &[("objects", 12), ("missing", 1)]);
+    }
+    docs.put("b", b"-");
+    assert_counts(&site.create(&repository), &[("objects", 14), ("missing", 0)]);
 }
 
 #[test]

@@ -56,10 +56,10 @@ impl DamageReport {
             if let Some(previous) = previous {
                 let earlier = || previous.missing.listed.iter().filter(|missing| missing.collection == item.collection);
                 let find = |name: &str| earlier().find(|missing| missing.name == name);
-                let last_backup = match find(&item.name) {
+                let last_backup = match find(&item.name).or_else(|| find(object_name(&item))) {
                     Some(same) => same.last_backup,
                     None if presence == Presence::Possible => Some(previous.id),
-                    None => find("").or_else(|| find(object_name(&item))).and_then(|whole| whole.last_backup),
+                    None => find("").and_then(|whole| whole.last_backup),
                 };
                 // An object without its head lacks all of its versions.
                 inherits |= earlier().any(|other| other.name != item.name && object_name(other) == object_name(&item));

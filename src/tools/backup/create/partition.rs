@@ -15,13 +15,13 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_client::{ScanEntry, ScanOrder};
-use quorate_model::objects::{object_at, require_known};
-use quorate_protocol::types::{Address, BackupRule, ConflictPolicy, PartitionId, TableClass};
+use quorate_model::objects::{BucketName, object_at, parse_row_key, require_known, rows_without_head};
+use quorate_protocol::types::{Address, BackupRule, ConflictPolicy, PartitionId, TableClass, VERSIONS_TABLE};
 use tokio::time::Instant;
 
 use super::BackupJob;
 use super::base::{BaseCursor, BaseEntry};
-use super::fetch::{FetchedEntry, FetchedItem, Fetcher, PendingEntry};
+use super::fetch::{FetchedEntry, FetchedItem, Fetcher, PendingEntry, split_unreadable};
 use super::missing::{Presence, VERSION_SUFFIX};
 use super::object::{History, ObjectFetcher, VersionPage, WINDOW_ENTRIES_MAX};
 use super::source::Source;
@@ -33,6 +33,8 @@ use crate::segment::{EntryData, EntryRole, IndexEntry, PartitionManifest, append
 
 /// The size from which the pending entries of a partition are read.
 const BATCH_BYTES: u64 = 2 << 20;
+/// The number of rows of object versions whose heads are looked for together.
+const CHECKED_ROWS_MAX: usize = 4096;
 /// The interval at which a partition's progress is saved, which bounds the work that an interruption loses.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -75,12 +77,19 @@ pub(super) async fn back_up(job: &BackupJob<'_>, source: &Source<'_>, partition:
         last_checkpoint: Instant::now(),
     };
     let mut scan = source.scan(partition);
+    let mut rows: Vec<Address> = Vec::new();
     while let Some(listed) = source.retry(async || Ok(scan.next_entry().await?)).await? {
         job.cluster.throttle_listing().await;
         if is_backed_up(job, source, &listed).await? {
             this.compare(listed).await?;
+        } else if listed.live && listed.address.table().as_str() == VERSIONS_TABLE {
+            if rows.len() == CHECKED_ROWS_MAX || rows.last().is_some_and(|last| last.key() != listed.address.key()) {
+                Box::pin(report_rows_without_head(job, source, std::mem::take(&mut rows))).await?;
+            }
+            rows.push(listed.address);
         }
     }
+    Box::pin(report_rows_without_head(job, source, rows)).await?;
     this.seek(None).await?;
     this.fetch_pending().await?;
     this.run.flush(&this.uploader).await?;
@@ -135,6 +144,25 @@ async fn is_backed_up(job: &BackupJob<'_>, source: &Source<'_>, listed: &ScanEnt
         | BackupRule::Omit
         | BackupRule::Fail => false,
     })
+}
+
+/// Reports the versions among the `rows` of one bucket that the backup cannot reach, because their head was lost.
+async fn report_rows_without_head(job: &BackupJob<'_>, source: &Source<'_>, rows: Vec<Address>) -> Result<()> {
+    let Some(Ok(bucket)) = rows.first().map(|row| BucketName::new(&String::from_utf8_lossy(row.key()))) else {
+        return Ok(());
+    };
+    let error = BackupError::Refused("the current version was lost; put or delete the key once".to_owned());
+    for row in source.retry(async || Ok(rows_without_head(&source.store, &rows).await?)).await? {
+        // The row may have been deleted together with its head.
+        let found = split_unreadable(source.read_item(async |source| source.get(&row).await).await)?;
+        if found.is_ok_and(|found| found.versions.is_empty()) {
+            continue;
+        }
+        let Some((name, id)) = parse_row_key(row.sort()) else { continue };
+        let name = format!("{}{VERSION_SUFFIX}{id})", name.escape_debug());
+        job.damage.borrow_mut().add(&Collection::Bucket(bucket.clone()), name, &error, Presence::Possible);
+    }
+    Ok(())
 }
 
 /// Returns whether the base has all entries of the record with this hash, and all of them can be kept.

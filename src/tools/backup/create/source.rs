@@ -163,9 +163,14 @@ impl<'a> Source<'a> {
             if let Some(snapshot) = self.snapshot {
                 return Ok(Box::pin(snapshot.read(&[(address, *listed_hash)])).await?.remove(0).reply);
             }
-            Ok(self.store.get(GetRequest { address: address.clone(), consistency: Self::consistency(address) }).await?)
+            self.get(address).await
         })
         .await
+    }
+
+    /// Reads one item from a quorum, without a retry.
+    pub(super) async fn get(&self, address: &Address) -> Result<GetReply> {
+        Ok(self.store.get(GetRequest { address: address.clone(), consistency: Self::consistency(address) }).await?)
     }
 
     /// Reads several items with one request: any of a partition from a snapshot, or else neighbors under one key.

@@ -26,7 +26,7 @@
 //!   version, unless a versioned write comes first. It reads that record after its body has arrived.
 //! - A receipt does not say whether its write was versioned. If versioning is enabled between the attempts of a
 //!   request, a retry may return no ID, or one that no version has.
-//! - If a head is lost, its rows are not listed until the name is written again.
+//! - If a head is lost, its rows are not listed until the name is written again. Backups report them as missing.
 
 mod delete;
 pub(super) mod expiry;

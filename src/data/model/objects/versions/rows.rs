@@ -8,25 +8,28 @@
 //!
 //! The rows of one object are adjacent, and the newest comes first.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
 use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::replica::ItemKey;
+use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
-use quorate_protocol::types::{Address, VERSIONS_TABLE};
+use quorate_protocol::types::{Address, OBJECTS_TABLE, VERSIONS_TABLE};
 use quorate_protocol::version::Version;
-use quorate_protocol::wire::{GetReply, RangeRequest};
+use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest, ScanRequest};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use super::head::{Head, PendingChange};
 use super::injected_bug::{VersionBug, has_bug};
 use super::{ObjectVersion, VersionId};
+use crate::item_store::ScanStore;
 use crate::objects::error::ObjectError;
 use crate::objects::gc_record::VersionSearch;
 use crate::objects::manifest::{MANIFEST_BYTES_MAX, Manifest};
 use crate::objects::names::{BucketName, ObjectName};
-use crate::objects::read::manifest_address;
+use crate::objects::read::{manifest_address, object_at};
 use crate::objects::record::{self, FormatError};
 use crate::objects::store::{ObjectStore, StoreError, if_unchanged, successor, with_sort_key};
 use crate::registers::RegisterStore;
@@ -36,6 +39,8 @@ const ROW: &str = "object version";
 const ROW_BYTES_MAX: usize = MANIFEST_BYTES_MAX + 64;
 /// The maximum length of the part of a sort key that precedes the zero byte and the ID.
 const STEM_BYTES_MAX: usize = SORT_KEY_BYTES_MAX - 1 - size_of::<u64>();
+/// The length to which a longer name is shortened, to make room for its hash.
+const SHORTENED_NAME_BYTES: usize = STEM_BYTES_MAX - 1 - SHA256_OUTPUT_LEN;
 /// The byte between a shortened name and its hash. UTF-8 never contains it.
 const SHORTENED: u8 = 0xFF;
 /// The number of rows that a reader asks for at first. Most searches end among the newest.
@@ -50,7 +55,7 @@ fn stem(name: &ObjectName) -> Vec<u8> {
         return name.to_vec();
     }
     // With a hash that is not cryptographic, a writer could choose a name that shares the rows of another.
-    [&name[..STEM_BYTES_MAX - 1 - SHA256_OUTPUT_LEN], &[SHORTENED], digest(&SHA256, name).as_ref()].concat()
+    [&name[..SHORTENED_NAME_BYTES], &[SHORTENED], digest(&SHA256, name).as_ref()].concat()
 }
 
 fn row_key(stem: &[u8], id: VersionId) -> Bytes {
@@ -63,7 +68,8 @@ fn end_of_rows(stem: &[u8]) -> Bytes {
 }
 
 /// Returns the object name and the version ID in the sort key of a row. A shortened name ends in `...`.
-pub(in crate::objects) fn parse_row_key(sort: &[u8]) -> Option<(String, VersionId)> {
+#[must_use]
+pub fn parse_row_key(sort: &[u8]) -> Option<(String, VersionId)> {
     let ([stem @ .., 0], id) = sort.split_last_chunk()? else { return None };
     let name = match stem.iter().position(|byte| *byte == SHORTENED) {
         Some(end) => format!("{}...", String::from_utf8_lossy(stem.get(..end)?)),
@@ -88,6 +94,51 @@ pub(in crate::objects) fn decode_row(id: VersionId, value: &[u8]) -> Result<Obje
         return Ok(version);
     }
     Err(FormatError::Malformed { what: ROW })
+}
+
+/// Returns those `rows` of one bucket for which a scan lists no head. If such a row exists both before and after the
+/// call, its head was lost.
+pub async fn rows_without_head<S: ScanStore>(store: &S, rows: &[Address]) -> Result<Vec<Address>, S::Error> {
+    let mut by_stem: BTreeMap<&[u8], Vec<&Address>> = BTreeMap::new();
+    for row in rows {
+        if let Some(([stem @ .., 0], _)) = row.sort().split_last_chunk::<{ size_of::<u64>() }>() {
+            by_stem.entry(stem).or_default().push(row);
+        }
+    }
+    let (Some(row), Some(lowest)) = (rows.first(), by_stem.keys().next()) else { return Ok(Vec::new()) };
+    // A name can be lower than the stems that precede its shortened one, so the scan starts at their common prefix.
+    let mut before: Vec<u8> = lowest.iter().copied().take(SHORTENED_NAME_BYTES).collect();
+    if let Some(last) = before.pop() {
+        before.extend([last.saturating_sub(1), u8::MAX]);
+    }
+    let cursor = Address::new(OBJECTS_TABLE.into(), row.key().clone(), before.into()).expect("the prefix fits");
+    let order = store.scan_order()?;
+    let mut request = ScanRequest {
+        partition: order.partition(&cursor),
+        limit: RANGE_ITEMS_MAX,
+        table: OBJECTS_TABLE.into(),
+        after: ItemKey::new(&cursor, KeyHash::of(&cursor, order.hash_seed)).as_bytes().clone(),
+        use_quorum: true,
+    };
+    let mut has_more = true;
+    while has_more {
+        let page = store.scan(request.clone()).await?;
+        has_more = page.more;
+        for item in page.items {
+            request.after = item.key.clone();
+            let Some((_, head)) = ItemKey::parse(&item.key) else { continue };
+            if head.key() != row.key() || by_stem.keys().next_back().is_none_or(|highest| head.sort()[..] > **highest) {
+                has_more = false;
+                break;
+            }
+            if item.live
+                && let Some((_, name)) = object_at(&head)
+            {
+                by_stem.remove(stem(&name).as_slice());
+            }
+        }
+    }
+    Ok(by_stem.into_values().flatten().cloned().collect())
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
