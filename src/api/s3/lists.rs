@@ -6,7 +6,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_model::objects::{ListOptions, ListedVersion, ObjectInfo, ObjectLabels, ObjectListing};
 
 use crate::checksum::Checksum;
-use crate::error::{S3Result, invalid_argument, to_s3_error};
+use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::objects::parse_version;
 use crate::query::{Query, parse_integer};
 use crate::request::S3Request;
@@ -131,8 +131,7 @@ pub(super) async fn objects(request: &S3Request) -> S3Result<Response> {
     let query = &request.query;
     let encoding = KeyEncoding::parse(query)?;
     let size = PageSize::parse(query, "max-keys")?;
-    let options = list_options(request, size, query.get("marker"))?;
-    let page = request.objects().list(request.bucket(), &options).await.map_err(to_s3_error)?;
+    let page = read_page(request, size, query.get("marker")).await?;
     let mut xml = XmlWriter::new("ListBucketResult");
     xml.text("Name", request.bucket().as_str());
     xml.text("Prefix", &encoding.parameter(query, "prefix").unwrap_or_default());
@@ -157,8 +156,7 @@ pub(super) async fn objects_v2(request: &S3Request) -> S3Result<Response> {
         .map_err(|_| invalid_argument("fetch-owner", &fetch_owner, "invalid fetch-owner; use true or false"))?;
     let encoding = KeyEncoding::parse(query)?;
     let size = PageSize::parse(query, "max-keys")?;
-    let options = list_options(request, size, query.get("start-after"))?;
-    let page = request.objects().list(request.bucket(), &options).await.map_err(to_s3_error)?;
+    let page = read_page(request, size, query.get("start-after")).await?;
     let next_token = page.next.as_ref().map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next.as_bytes()].concat()));
     let format = if with_owner { EntryFormat::WithOwner } else { EntryFormat::WithoutOwner };
     let mut xml = XmlWriter::new("ListBucketResult");
@@ -202,6 +200,18 @@ pub(super) async fn versions(request: &S3Request) -> S3Result<Response> {
         encoding.write_version(&mut xml, version);
     }
     Ok(xml.respond())
+}
+
+/// Reads a page of the current objects. Only a caller with a grant may learn the names of deleted ones.
+async fn read_page(request: &S3Request, size: PageSize, marker: Option<&str>) -> S3Result<ObjectListing> {
+    let options = list_options(request, size, marker)?;
+    let page = request.objects().list(request.bucket(), &options).await.map_err(to_s3_error)?;
+    if !request.caller.has_public_access() {
+        return Ok(page);
+    }
+    page.without_deleted_name().ok_or_else(|| {
+        s3_error!(ServiceUnavailable, "failed to list a page in time; use a longer prefix, or a key with a grant")
+    })
 }
 
 /// Returns the options of the page at the continuation token, or else after `marker`.

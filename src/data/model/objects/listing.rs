@@ -134,6 +134,16 @@ impl ObjectListing {
     pub fn usage(&self) -> BucketUsage {
         BucketUsage { objects: self.objects.len() as u64, bytes: self.objects.iter().map(|info| info.size).sum() }
     }
+
+    /// Makes the next page start after the last entry, because the marker of a page that has ended early can be the
+    /// name of a deleted object. Returns `None` if such a page has no entry.
+    #[must_use]
+    pub fn without_deleted_name(mut self) -> Option<Self> {
+        if self.next.is_some() {
+            self.next = Some(last_entry(&self)?);
+        }
+        Some(self)
+    }
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
@@ -218,7 +228,7 @@ impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
                 let Some(object) = object else { continue };
                 let ObjectListing { objects, common_prefixes, .. } = &mut self.page;
                 if wanted == 0 || label_bytes >= LABEL_BUDGET_BYTES {
-                    return Ok(self.last_entry());
+                    return Ok(last_entry(&self.page));
                 }
                 wanted -= 1;
                 if let Some(group) = group {
@@ -228,7 +238,7 @@ impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
                     objects.push(object);
                 }
                 if self.early_end.is_some() {
-                    self.early_end = self.last_entry();
+                    self.early_end = last_entry(&self.page);
                 }
             }
             if reply.end {
@@ -236,11 +246,6 @@ impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
             }
         }
         Ok(None)
-    }
-
-    fn last_entry(&self) -> Option<String> {
-        let ObjectListing { objects, common_prefixes, .. } = &self.page;
-        objects.last().map(T::name).max(common_prefixes.last().map(String::as_str)).map(str::to_owned)
     }
 
     /// Searches the group with the prefix `group` for an object after the sort key `after`.
@@ -337,6 +342,10 @@ impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
         }
         Ok(None)
     }
+}
+
+fn last_entry<T: ListedEntry>(page: &ObjectListing<T>) -> Option<String> {
+    page.objects.last().map(T::name).max(page.common_prefixes.last().map(String::as_str)).map(str::to_owned)
 }
 
 /// Returns whether a manifest has one of the lengths that a listing asks for.

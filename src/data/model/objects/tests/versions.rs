@@ -411,6 +411,24 @@ fn listing_passes_no_deleted_versions_beyond_its_prefix() {
     assert_eq!(fixture.memory.tombstones_scanned(), before);
 }
 
+/// Regression test: the continuation token of a public listing had the name of a deleted object.
+#[test]
+fn page_that_ends_among_markers_can_withhold_their_names() {
+    let fixture = Fixture::versioned();
+    fixture.memory.limit_pages(1);
+    fixture.put("a", &bytes(1, 0)).unwrap();
+    for number in 0..20 {
+        poll_once(fixture.objects.delete(&fixture.bucket, &object_name(&format!("secret{number}")), ALWAYS)).unwrap();
+    }
+    for (after, expected) in [("", Some("a")), ("a", None)] {
+        let options = ListOptions { after: after.into(), limit: 9, ..ListOptions::default() };
+        let page = fixture.stall(fixture.objects.list(&fixture.bucket, &options), 6, || fixture.memory.advance(20_000));
+        let page = page.unwrap();
+        assert!(page.next.as_ref().unwrap().starts_with("secret"));
+        assert_eq!(page.without_deleted_name().map(|page| page.next.unwrap()).as_deref(), expected);
+    }
+}
+
 #[test]
 fn conditions_apply_to_the_current_version_and_a_marker_is_absent() {
     let fixture = Fixture::versioned();
