@@ -2,8 +2,10 @@
 //!
 //! `make reference` rewrites the pages instead.
 
+use std::fmt::Display;
 use std::{env, fs};
 
+use clap::{Arg, Command};
 use quorate_report::findings::{Advice, FindingKind};
 use quorate_server::metrics::catalog;
 
@@ -51,137 +53,188 @@ const OPTION_GROUPS: &[(&str, &str, &str)] = &[
     ("JSON output", "get", "--json"),
 ];
 
-/// The options of every command. Only the help of `quorate` itself lists them.
-const GLOBAL_OPTIONS: [&str; 3] = ["--profile", "-h,", "-V,"];
+/// The options of every command. Only the section of `quorate` itself lists them.
+const GLOBAL_OPTIONS: [&str; 3] = ["profile", "help", "version"];
+
+/// The width to which paragraphs are wrapped, like those of the handwritten pages.
+const PAGE_WIDTH: usize = 120;
 
 /// Options that the page lists once.
 struct OptionGroup {
     title: &'static str,
-    /// The help of each option. A command takes the group only if it has exactly these texts.
+    /// The list item of each option. A command takes the group only if it has exactly these texts.
     options: Vec<String>,
 }
 
 impl OptionGroup {
-    /// Takes the help of the options `flags` from `command`.
-    fn read(title: &'static str, command: &str, flags: &str) -> Self {
-        let words: Vec<_> = command.split(' ').collect();
-        let flags: Vec<_> = flags.split(' ').collect();
-        let mut options = HelpSections::parse(&read_help(&words)).options;
-        options.retain(|option| flags.contains(&flag_of(option)));
-        assert_eq!(options.len(), flags.len(), "`{command}` lacks one of {flags:?}; update `OPTION_GROUPS`");
-        Self { title, options }
-    }
-
-    fn link(&self) -> String {
-        format!("[{}](#{})", self.title, self.title.to_lowercase().replace(' ', "-"))
+    /// Takes the options `flags` from the command at `path`.
+    fn read(root: &Command, title: &'static str, path: &str, flags: &str) -> Self {
+        let command = path.split(' ').fold(root, |parent, name| parent.find_subcommand(name).expect("unknown command"));
+        let options = flags.split(' ').map(|flag| {
+            let option = command.get_arguments().find(|option| option.to_string().split(' ').next() == Some(flag));
+            describe_argument(option.unwrap_or_else(|| panic!("`{path}` lacks {flag}; update `OPTION_GROUPS`")))
+        });
+        Self { title, options: options.collect() }
     }
 }
 
-/// The help of a command, divided at its list of options.
-struct HelpSections {
-    before: String,
-    options: Vec<String>,
-    after: String,
+fn link(text: &str, heading: &str) -> String {
+    format!("[{text}](#{})", heading.to_lowercase().replace(' ', "-"))
 }
 
-impl HelpSections {
-    fn parse(help: &str) -> Self {
-        let (before, rest) = help.split_once("\n\nOptions:\n").expect("the help lists no options");
-        let mut lines = rest.lines().peekable();
-        let mut options: Vec<String> = Vec::new();
-        while let Some(line) = lines.next_if(|line| line.is_empty() || line.starts_with(' ')) {
-            if line.starts_with("  -") || line.starts_with("      --") {
-                options.push(line.to_owned());
-            } else {
-                let option = options.last_mut().expect("the list does not begin with an option");
-                option.push('\n');
-                option.push_str(line);
+/// Converts a paragraph of help to Markdown, and ends it with a period. Code spans stay as they are.
+fn markdown(help: impl Display) -> String {
+    let help = help.to_string();
+    let mut text = String::new();
+    let mut is_code = false;
+    for c in help.trim_end_matches('.').chars() {
+        is_code ^= c == '`';
+        if !is_code && "*~<".contains(c) {
+            text.push('\\');
+        }
+        text.push(c);
+    }
+    text + "."
+}
+
+/// Wraps `text` between words, but not in a code span or where the next line would be read as a list item.
+fn wrap(text: &str, indent: &str) -> String {
+    let mut words: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match words.last_mut() {
+            Some(last) if last.matches('`').count() % 2 == 1 || ["-", "+", "1."].contains(&word) => {
+                last.extend([" ", word]);
             }
-        }
-        Self {
-            before: before.to_owned(),
-            options: options.iter().map(|option| option.trim_end().to_owned()).collect(),
-            after: lines.collect::<Vec<_>>().join("\n"),
+            _ => words.push(word.to_owned()),
         }
     }
-
-    fn join(self) -> String {
-        let mut sections = vec![self.before];
-        if !self.options.is_empty() {
-            sections.push(format!("Options:\n{}", self.options.join("\n\n")));
+    let mut lines: Vec<String> = Vec::new();
+    for word in words {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < PAGE_WIDTH => line.extend([" ", &word]),
+            Some(_) => lines.push(format!("{indent}{word}")),
+            None => lines.push(word),
         }
-        if !self.after.is_empty() {
-            sections.push(self.after);
-        }
-        sections.join("\n\n")
     }
+    lines.join("\n")
 }
 
-/// Returns the first word of an option's help, such as `--table`.
-fn flag_of(option: &str) -> &str {
-    option.split_whitespace().next().unwrap_or_default()
+/// Returns the list item of a positional argument or an option.
+fn describe_argument(argument: &Arg) -> String {
+    let mut names = vec![format!("`{argument}`")];
+    if let (Some(short), Some(_)) = (argument.get_short(), argument.get_long()) {
+        names.insert(0, format!("`-{short}`"));
+    }
+    names.extend(argument.get_visible_aliases().into_iter().flatten().map(|alias| format!("`--{alias}`")));
+
+    let help = argument.get_long_help().or(argument.get_help()).expect("every argument has help");
+    let mut sentences = vec![markdown(help)];
+    let values = argument.get_possible_values();
+    if !values.is_empty() && values.iter().all(|value| value.get_help().is_none()) {
+        let values: Vec<_> = values.iter().map(|value| format!("`{}`", value.get_name())).collect();
+        sentences.push(format!("Possible values: {}.", values.join(", ")));
+    }
+    if argument.get_action().takes_values() && !argument.is_hide_default_value_set() {
+        sentences.extend(argument.get_default_values().iter().map(|value| match value.to_string_lossy().as_ref() {
+            "" => "Default: empty.".to_owned(),
+            value => format!("Default: `{value}`."),
+        }));
+    }
+    sentences.extend(argument.get_env().map(|name| format!("Environment variable: `{}`.", name.to_string_lossy())));
+
+    let mut items = vec![wrap(&format!("- {}: {}", names.join(", "), sentences.join(" ")), "  ")];
+    for value in &values {
+        if let Some(help) = value.get_help() {
+            items.push(format!("  {}", wrap(&format!("- `{}`: {}", value.get_name(), markdown(help)), "    ")));
+        }
+    }
+    items.join("\n")
 }
 
-fn read_help(words: &[&str]) -> String {
-    let command = CliCommand::new().env("COLUMNS", "88").env("AWS_ENDPOINT_URL_DYNAMODB", "").args(words).arg("--help");
-    let help = command.run().expect_code(0).text();
-    help.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
-}
-
-fn text_block(text: &str) -> String {
-    format!("```text\n{text}\n```")
-}
-
-/// Returns the names of the commands that `help` lists.
-fn subcommands(help: &str) -> Vec<&str> {
-    let mut names = Vec::new();
+/// Returns the lists of subcommands in the help of `command`, each with its title.
+fn subcommand_lists(command: &Command) -> Vec<(String, Vec<&Command>)> {
+    let help = command.clone().render_help().to_string();
+    let mut lists = Vec::new();
     for (title, list) in help.split("\n\n").filter_map(|block| block.split_once(":\n")) {
-        if title.to_lowercase().ends_with("commands") || title == "Tools" {
-            names.extend(list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()));
+        let names = list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        let subcommands: Vec<_> = names.filter_map(|name| command.find_subcommand(name)).collect();
+        if !subcommands.is_empty() {
+            lists.push((title.to_owned(), subcommands));
         }
     }
-    // `sim` passes its arguments to another program.
-    names.retain(|name| !["", "help", "sim"].contains(name));
-    names
+    lists
 }
 
-/// Appends the help of a command, with links in place of its shared options, and that of its subcommands.
-fn describe_command(words: &[&str], groups: &[OptionGroup], paragraphs: &mut Vec<String>) {
-    let help = read_help(words);
-    let mut sections = HelpSections::parse(&help);
-    let is_taken = |group: &&OptionGroup| group.options.iter().all(|option| sections.options.contains(option));
-    let taken: Vec<_> = groups.iter().filter(is_taken).collect();
-    sections.options.retain(|option| !GLOBAL_OPTIONS.contains(&flag_of(option)));
-    sections.options.retain(|option| !taken.iter().any(|group| group.options.contains(option)));
+/// Returns the heading, description, usage, subcommands, arguments and examples of a command, with links in place of
+/// its shared options.
+fn describe_command(command: &Command, groups: &[OptionGroup]) -> Vec<String> {
+    let name = command.get_bin_name().unwrap_or(command.get_name());
+    let depth = name.matches(' ').count();
+    let mut paragraphs = vec![format!("{} {name}", if depth > 1 { "###" } else { "##" })];
+    let about = command.get_long_about().or(command.get_about()).expect("every command has help").to_string();
+    paragraphs.extend(about.split("\n\n").map(|paragraph| wrap(&markdown(paragraph), "")));
 
-    let level = if words.len() > 1 { "###" } else { "##" };
-    paragraphs.push(format!("{level} quorate {}", words.join(" ")));
-    paragraphs.push(text_block(&sections.join()));
-    if !taken.is_empty() {
-        let links: Vec<_> = taken.into_iter().map(OptionGroup::link).collect();
-        paragraphs.push(format!("Shared options: {}.", links.join(", ")));
+    let usage = command.clone().render_usage().to_string();
+    let forms: Vec<_> = usage.trim_start_matches("Usage:").lines().map(|form| format!("`{}`", form.trim())).collect();
+    paragraphs.push(format!("Usage: {}", forms.join(" or ")));
+
+    for (title, subcommands) in subcommand_lists(command) {
+        let mut rows = vec![format!("| {title} | Purpose |\n|---|---|")];
+        for subcommand in subcommands {
+            let link = link(subcommand.get_name(), &format!("{name} {}", subcommand.get_name()));
+            rows.push(format!("| {link} | {} |", markdown(subcommand.get_about().expect("every command has help"))));
+        }
+        paragraphs.push(rows.join("\n"));
     }
-    for name in subcommands(&help) {
-        describe_command(&[words, &[name]].concat(), groups, paragraphs);
+
+    let is_listed = |argument: &&Arg| depth == 0 || !GLOBAL_OPTIONS.contains(&argument.get_id().as_str());
+    let options = command.get_arguments().filter(|argument| !argument.is_positional() && !argument.is_hide_set());
+    let mut items: Vec<_> = command.get_positionals().chain(options).filter(is_listed).map(describe_argument).collect();
+    let taken: Vec<_> = groups.iter().filter(|group| group.options.iter().all(|item| items.contains(item))).collect();
+    items.retain(|item| !taken.iter().any(|group| group.options.contains(item)));
+    if !taken.is_empty() {
+        let links: Vec<_> = taken.iter().map(|group| link(group.title, group.title)).collect();
+        items.push(wrap(&format!("- Shared options: {}.", links.join(", ")), "  "));
+    }
+    paragraphs.push(items.join("\n"));
+
+    paragraphs.extend(command.get_after_help().map(|help| wrap(&markdown(help), "")));
+    if let Some(help) = command.get_after_long_help().map(ToString::to_string) {
+        // After the title, the lines alternate between a command and its description.
+        let lines: Vec<_> = help.lines().skip(1).map(str::trim).collect();
+        let examples: Vec<_> = lines.chunks(2).map(|pair| format!("# {}\n{}", pair[1], pair[0])).collect();
+        paragraphs.push(format!("```sh\n{}\n```", examples.join("\n")));
+    }
+    paragraphs.retain(|paragraph| !paragraph.is_empty());
+    paragraphs
+}
+
+/// Appends the sections of all commands below `parent`.
+fn describe_subcommands(parent: &Command, groups: &[OptionGroup], paragraphs: &mut Vec<String>) {
+    for command in subcommand_lists(parent).into_iter().flat_map(|(_, commands)| commands) {
+        paragraphs.extend(describe_command(command, groups));
+        describe_subcommands(command, groups, paragraphs);
     }
 }
 
 #[test]
 fn commands_page_is_current() {
-    let summary = "This page has the `--help` of every command. Options that several commands take are listed once, \
-                   under\n[Shared options](#shared-options), and each command links to its groups. \
+    let summary = "This page describes every command, as its `--help` does. Options that several commands take are \
+                   listed once, under\n[Shared options](#shared-options), and each command links to its groups. \
                    Every command takes `--profile` and `--help`.";
-    let help = read_help(&[]);
-    let mut paragraphs = vec!["# Commands".to_owned(), summary.to_owned(), "## quorate".to_owned(), text_block(&help)];
+    let mut root = quorate_cli::command().disable_help_subcommand(true);
+    root.build();
+    let mut paragraphs = vec!["# Commands".to_owned(), summary.to_owned()];
+    paragraphs.extend(describe_command(&root, &[]));
+
     let groups: Vec<_> =
-        OPTION_GROUPS.iter().map(|&(title, command, flags)| OptionGroup::read(title, command, flags)).collect();
+        OPTION_GROUPS.iter().map(|&(title, path, flags)| OptionGroup::read(&root, title, path, flags)).collect();
     paragraphs.push("## Shared options".to_owned());
     for group in &groups {
-        paragraphs.extend([format!("### {}", group.title), text_block(&group.options.join("\n\n"))]);
+        paragraphs.extend([format!("### {}", group.title), group.options.join("\n")]);
     }
-    for name in subcommands(&help) {
-        describe_command(&[name], &groups, &mut paragraphs);
-    }
+
+    describe_subcommands(&root, &groups, &mut paragraphs);
     assert!(paragraphs.iter().any(|paragraph| paragraph == "### quorate access token add"), "subcommands are missing");
     assert_page("commands.md", &paragraphs);
 }

@@ -177,7 +177,8 @@ pub fn run() -> ExitCode {
 }
 
 /// Returns the clap definition of all commands, including the examples and the grouped command list.
-fn command() -> clap::Command {
+#[must_use]
+pub fn command() -> clap::Command {
     help::group_commands(examples::attach(Cli::command()))
 }
 
