@@ -272,16 +272,17 @@ fn configuration_page_is_current() {
 
 #[test]
 fn metrics_page_is_current() {
-    let mut sections = Vec::new();
+    let mut rows = Vec::new();
     for metric in catalog() {
         let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
         let by = if labels.is_empty() { "" } else { " by " };
         let kind = metric.kind.as_str();
-        sections.push(format!("## `{}`\n\nA {kind}{by}{}. {}", metric.name, labels.join(", "), metric.help));
+        rows.push(format!("| `{}`<br>{kind}{by}{} | {} |", metric.name, labels.join(", "), markdown(metric.help)));
     }
-    sections.sort();
+    rows.sort();
     let summary = "Every node serves these at `/metrics`. See [Monitoring](../operate/monitoring.md) for the setup.";
-    assert_page("metrics.md", &["# Metrics".to_owned(), summary.to_owned(), sections.join("\n\n")]);
+    let table = format!("| Name, type and labels | Meaning |\n|---|---|\n{}", rows.join("\n"));
+    assert_page("metrics.md", &["# Metrics".to_owned(), summary.to_owned(), table]);
 }
 
 #[test]
