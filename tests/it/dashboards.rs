@@ -151,10 +151,9 @@ fn every_panel_has_a_unit_description_and_selectable_data_source() {
             assert!(UNITS.contains(&unit), "{location}: unknown unit {unit:?}; expected one of {UNITS:?}");
             let targets = panel["targets"].as_array().cloned().unwrap_or_default();
             assert!(!targets.is_empty(), "{location} has no query");
-            for source in targets.iter().chain([panel]).map(|part| &part["datasource"]) {
-                assert_eq!(source["uid"], "${datasource}", "{location}: the data source is hard-coded");
-            }
+            assert_eq!(panel["datasource"]["uid"], "${datasource}", "{location}: the data source is hard-coded");
             for target in &targets {
+                assert!(target["datasource"].is_null(), "{location}: a query must use the data source of its panel");
                 let expression = target["expr"].as_str().expect("a query has an expression");
                 // Alerts cover the whole cluster.
                 let is_cluster_wide = expression.contains("ALERTS{");
@@ -293,7 +292,7 @@ fn legend_names_the_quantile_of_its_query() {
                     continue;
                 };
                 let (_, label) = labels.iter().find(|(quantile, _)| rest.split(',').next() == Some(quantile)).unwrap();
-                let caption = format!("{} {}", title(panel), target["legendFormat"].as_str().unwrap());
+                let caption = format!("{} {}", title(panel), target["legendFormat"].as_str().unwrap_or_default());
                 assert!(caption.split(' ').any(|word| word == *label), "{file}.json: {caption:?} shows {label}");
             }
         }
