@@ -30,7 +30,7 @@ tests:
         cluster: c
         operation: put
         severity: page
-      exp_annotations:
+      exp_annotations: &error-budget-fast-burn
         summary: 'c: 2% of put requests fail or take over 100 ms'
         description: At this rate the monthly error budget is spent in two days.
         runbook: Run `quorate status` and look for an unreachable or lagging node, then run `journalctl
@@ -58,11 +58,7 @@ tests:
         cluster: c
         operation: put
         severity: page
-      exp_annotations:
-        summary: 'c: 2% of put requests fail or take over 100 ms'
-        description: At this rate the monthly error budget is spent in two days.
-        runbook: Run `quorate status` and look for an unreachable or lagging node, then run `journalctl
-          -u quorate -p warning --since -1h` on it. See src/docs/operate/runbook.md#slow-requests.
+      exp_annotations: *error-budget-fast-burn
 - name: 1% failed writes do not fire the fast burn alert
   interval: 1m
   input_series:
@@ -520,7 +516,7 @@ tests:
         instance: a:1
         job: quorate
         severity: ticket
-      exp_annotations:
+      exp_annotations: &repair-overdue
         summary: 'c: anti-entropy is overdue on n1'
         description: Some partitions have not been compared with all other owners, so writes may have
           fewer copies than the replication factor.
@@ -543,11 +539,7 @@ tests:
         instance: a:1
         job: quorate
         severity: ticket
-      exp_annotations:
-        summary: 'c: anti-entropy is overdue on n1'
-        description: Some partitions have not been compared with all other owners, so writes may have
-          fewer copies than the replication factor.
-        runbook: Run `quorate status` and look for an unreachable member or a full disk. See src/docs/operate/runbook.md#overdue-anti-entropy.
+      exp_annotations: *repair-overdue
 - name: a corrupt column family fires
   interval: 1m
   input_series:
@@ -568,7 +560,7 @@ tests:
         instance: a:1
         job: quorate
         severity: page
-      exp_annotations:
+      exp_annotations: &corruption
         summary: 'c: n1 detected corrupt data on its disk'
         description: Corrupt items are restored from other replicas, but the disk may
           be failing.
@@ -593,11 +585,7 @@ tests:
         instance: a:1
         job: quorate
         severity: page
-      exp_annotations:
-        summary: 'c: n1 detected corrupt data on its disk'
-        description: Corrupt items are restored from other replicas, but the disk may
-          be failing.
-        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. Stop no node unless `quorate cluster can-stop` allows it. See src/docs/operate/runbook.md#corruption.
+      exp_annotations: *corruption
 - name: a corrupt chunk file fires
   interval: 1m
   input_series:
@@ -618,11 +606,7 @@ tests:
         instance: a:1
         job: quorate
         severity: page
-      exp_annotations:
-        summary: 'c: n1 detected corrupt data on its disk'
-        description: Corrupt items are restored from other replicas, but the disk may
-          be failing.
-        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. Stop no node unless `quorate cluster can-stop` allows it. See src/docs/operate/runbook.md#corruption.
+      exp_annotations: *corruption
 - name: a corrupt hint fires
   interval: 1m
   input_series:
@@ -641,11 +625,7 @@ tests:
         instance: a:1
         job: quorate
         severity: page
-      exp_annotations:
-        summary: 'c: n1 detected corrupt data on its disk'
-        description: Corrupt items are restored from other replicas, but the disk may
-          be failing.
-        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. Stop no node unless `quorate cluster can-stop` allows it. See src/docs/operate/runbook.md#corruption.
+      exp_annotations: *corruption
 - name: a disk that fills within a day fires
   interval: 1m
   input_series:
@@ -666,7 +646,7 @@ tests:
         instance: a:1
         job: quorate
         severity: ticket
-      exp_annotations:
+      exp_annotations: &disk-filling
         summary: 'c: the disk of n1 is filling up'
         description: Below its disk reserve, a node rejects new values and hints. It exits if it cannot
           append to its write-ahead log.
@@ -700,7 +680,7 @@ tests:
         instance: a:1
         job: quorate
         severity: page
-      exp_annotations:
+      exp_annotations: &chunk-dir-nearly-full
         summary: 'c: the chunk directory of n1 is running out of space or inodes'
         description: Below its reserve, a node rejects new chunks of objects.
         runbook: On n1, run `df -h` and `df -i` on storage.chunk_dir. Grow the volume, add a node or delete objects.
@@ -722,11 +702,7 @@ tests:
         instance: a:1
         job: quorate
         severity: page
-      exp_annotations:
-        summary: 'c: the chunk directory of n1 is running out of space or inodes'
-        description: Below its reserve, a node rejects new chunks of objects.
-        runbook: On n1, run `df -h` and `df -i` on storage.chunk_dir. Grow the volume, add a node or delete objects.
-          See src/docs/operate/runbook.md#chunk-directory.
+      exp_annotations: *chunk-dir-nearly-full
 - name: a chunk directory on a nearly full data disk does not fire too
   interval: 1m
   input_series:
@@ -759,12 +735,7 @@ tests:
         instance: a:1
         job: quorate
         severity: page
-      exp_annotations:
-        summary: 'c: the disk of n1 is filling up'
-        description: Below its disk reserve, a node rejects new values and hints. It exits if it cannot
-          append to its write-ahead log.
-        runbook: On n1, run `df -h /var/lib/quorate`. Grow the volume or add a node; never delete files
-          in rocksdb/. See src/docs/operate/runbook.md#disk-full.
+      exp_annotations: *disk-filling
 - name: filters and indexes that nearly fill the block cache fire
   interval: 1m
   input_series:
