@@ -361,6 +361,11 @@ impl<E: Into<Failure>> From<E> for ApiError {
     }
 }
 
+/// Returns the error for a malformed request.
+pub(crate) fn bad_input(message: impl std::fmt::Display) -> ApiError {
+    ApiError::failed(FailureCode::BadInput, message.to_string())
+}
+
 /// The JSON body of an error response.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Error")]

@@ -21,7 +21,7 @@ use axum::http::uri::Authority;
 use quorate_protocol::wire::FailureCode;
 
 use crate::access::ListenerKind;
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::parameter_names::truncate;
 use crate::parameters::single_header;
 
@@ -139,10 +139,6 @@ fn host_name(authority: &str) -> Option<&str> {
     let digits = |port: &str| port.len() <= 5 && port.bytes().all(|b| b.is_ascii_digit());
     let valid = port.is_empty() || port.strip_prefix(':').is_some_and(digits);
     (valid && !name.is_empty()).then_some(name)
-}
-
-fn bad_input(message: impl Into<String>) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }
 
 fn not_allowed(message: impl Into<String>) -> ApiError {

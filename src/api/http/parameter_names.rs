@@ -21,9 +21,9 @@
 use percent_encoding::percent_decode_str;
 use quorate_model::scan::SCAN_LIMIT_MAX;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, TTL_MAX};
-use quorate_protocol::wire::{FailureCode, RANGE_ITEMS_MAX};
+use quorate_protocol::wire::RANGE_ITEMS_MAX;
 
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::path::find_invalid_escape;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
 use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
@@ -528,8 +528,4 @@ const ECHO_CHARS_MAX: usize = 64;
 
 pub(crate) fn truncate(text: &str) -> String {
     text.chars().take(ECHO_CHARS_MAX).collect()
-}
-
-fn bad_input(message: String) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }

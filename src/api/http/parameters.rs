@@ -14,7 +14,7 @@ use quorate_protocol::types::{Consistency, Strictness, TableName, WriteId};
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::wire::FailureCode;
 
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::parameter_names;
 use crate::parameter_names::{QuerySpec, decode, truncate};
 use crate::path::parse_address;
@@ -286,8 +286,4 @@ pub(crate) fn single_header<'a>(headers: &'a HeaderMap, name: &'static str) -> R
     }
     let text = first.map(|value| value.to_str()).transpose();
     text.map_err(|_| bad_input(format!("the header {name} must contain only visible ASCII characters")))
-}
-
-fn bad_input(message: String) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }

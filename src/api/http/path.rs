@@ -14,7 +14,7 @@ use percent_encoding::percent_decode_str;
 use quorate_protocol::types::{Address, AddressError, TableName};
 use quorate_protocol::wire::FailureCode;
 
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::routes::Route;
 
 /// The URL path prefix for reading and writing single items.
@@ -140,8 +140,4 @@ pub(crate) fn find_invalid_escape(part: &str) -> Option<String> {
         .map(|(at, _)| part.get(at..).unwrap_or_default())
         .find(|rest| !matches!(rest.as_bytes(), [b'%', a, b, ..] if a.is_ascii_hexdigit() && b.is_ascii_hexdigit()))
         .map(|rest| rest.chars().take(3).collect())
-}
-
-fn bad_input(message: String) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }

@@ -5,9 +5,9 @@
 
 use axum::http::HeaderMap;
 use quorate_protocol::register::{Condition, Revision};
-use quorate_protocol::wire::{FailureCode, GetReply};
+use quorate_protocol::wire::GetReply;
 
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 
 pub(crate) const IF_MATCH: &str = "if-match";
 pub(crate) const IF_NONE_MATCH: &str = "if-none-match";
@@ -28,7 +28,7 @@ impl EntityTags {
         }
         Self::parse(&lines.join(","), name).map(Some).ok_or_else(|| {
             let text = format!("invalid {name} header; use * or an ETag with its double quotes, such as \"42\"");
-            ApiError::failed(FailureCode::BadInput, text)
+            bad_input(text)
         })
     }
 

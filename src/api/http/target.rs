@@ -14,7 +14,7 @@ use axum::http::uri::PathAndQuery;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use quorate_protocol::wire::FailureCode;
 
-use crate::error::{ApiError, ErrorCode};
+use crate::error::{ApiError, ErrorCode, bad_input};
 use crate::parameters::{parse_bool, single_header};
 use crate::path;
 
@@ -77,7 +77,7 @@ fn unescape_path(path: &str) -> Result<String, ApiError> {
     let invalid = || {
         let text = "invalid escaped path; use escaped=true only if a segment is . or .. or contains a control \
             character or one of / \\ % ; ? #, and then write exactly those bytes and ~ as ~XX, in upper case";
-        ApiError::failed(FailureCode::BadInput, text)
+        bad_input(text)
     };
     let mut segments: Vec<_> = path.split('/').map(str::to_owned).collect();
     let mut is_needed = false;

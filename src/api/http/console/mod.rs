@@ -48,14 +48,14 @@ use quorate_pki::Role;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::TableName;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, FailureCode};
+use quorate_protocol::wire::Failure;
 use quorate_report::PALETTE_CSS;
 use quorate_report::escape::escape_output;
 
 use self::page::{Document, Element, Page, Panel};
 use self::query::Query;
 use crate::access::{self, ListenerKind};
-use crate::error::{ApiError, ErrorCode};
+use crate::error::{ApiError, ErrorCode, bad_input};
 use crate::response;
 use crate::state::AppState;
 
@@ -239,10 +239,6 @@ impl DataRequest {
         access::check_table(&self.state, &self.client(), &table, AccessLevel::Read)?;
         Ok(table)
     }
-}
-
-fn bad_input(error: impl std::fmt::Display) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, error.to_string())
 }
 
 fn uninitialized() -> ApiError {

@@ -58,7 +58,7 @@ use super::record::RawObject;
 use super::register::{self, ResolutionJson};
 use super::touch::TouchResultJson;
 use crate::access::{admit_operation, client_identity, read_body};
-use crate::error::{ApiError, ErrorCode, ErrorJson};
+use crate::error::{ApiError, ErrorCode, ErrorJson, bad_input};
 use crate::parameter_names::decode;
 use crate::parameters::{
     RequestKind, attempt_header, numbered_attempt, parse_quorum, parse_strictness, parse_timeout, parse_token,
@@ -583,10 +583,6 @@ fn parse_key_part(name: &str, text: Option<&str>, base64: Option<&str>) -> Resul
 fn decode_base64(name: &str, base64: &str) -> Result<Bytes, ApiError> {
     let decoded = STANDARD.decode(base64).map(Bytes::from);
     decoded.map_err(|error| bad_input(format!("{name} is not valid base64 ({error}); for example, \"x\" is \"eA==\"")))
-}
-
-fn bad_input(message: impl Into<String>) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }
 
 #[cfg(test)]

@@ -20,13 +20,13 @@ use quorate_model::scan::fetch_pages;
 use quorate_model::tables::{ItemAction, ItemCounts, KeyPosition};
 use quorate_protocol::replica::{Listing, ListingStep};
 use quorate_protocol::types::{Address, Strictness, TableName, plural};
-use quorate_protocol::wire::{Failure, FailureCode, ScanRequest};
+use quorate_protocol::wire::{Failure, ScanRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Route;
 use crate::access::client_identity;
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::parameter_names::{KEY_DELETE, QuerySpec, decode};
 use crate::parameters::{RequestKind, check_table_options, parse_bool, parse_quorum, parse_strictness, parse_timeout};
 use crate::state::AppState;
@@ -95,7 +95,7 @@ impl FromStr for BulkCursor {
 }
 
 fn invalid_cursor() -> ApiError {
-    ApiError::failed(FailureCode::BadInput, "invalid cursor; pass `next` from the previous response to this request")
+    bad_input("invalid cursor; pass `next` from the previous response to this request")
 }
 
 /// The query parameters of a request for a table or a whole key.
@@ -302,6 +302,8 @@ pub(super) async fn delete_key(state: &AppState, parts: &Parts) -> Result<Respon
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::wire::FailureCode;
+
     use super::*;
 
     #[test]

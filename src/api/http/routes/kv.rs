@@ -27,11 +27,11 @@ use quorate_model::expiry::{Ttl, request_expiry};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, Expiry, WallTime, WriteId};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, PutRequest, WriteMode};
+use quorate_protocol::wire::{GetReply, GetRequest, PutRequest, WriteMode};
 
 use super::{Route, register, touch};
 use crate::access::{client_identity, read_body};
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::parameters::{QueryParams, RequestKind, attempt_header, context_header, wants_json, write_id_header};
 use crate::response::WRITE_ID;
 use crate::state::AppState;
@@ -163,8 +163,4 @@ pub(crate) fn new_write_id(now: WallTime) -> WriteId {
 /// Returns the kind of a write's attempt. One whose ID this node generates is always the first.
 pub(crate) fn attempt_of(headers: &HeaderMap) -> Result<Attempt, ApiError> {
     if headers.contains_key(WRITE_ID) { attempt_header(headers) } else { Ok(Attempt::First) }
-}
-
-fn bad_input(message: &str) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }

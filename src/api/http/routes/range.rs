@@ -22,13 +22,13 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use quorate_model::item_store::{ItemsPage, read_page};
 use quorate_protocol::types::Address;
-use quorate_protocol::wire::{Cursor, FailureCode, GetReply, RANGE_ITEMS_MAX, RangeRequest};
+use quorate_protocol::wire::{Cursor, GetReply, RANGE_ITEMS_MAX, RangeRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{Route, bulk};
 use crate::access::client_identity;
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::parameter_names::decode;
 use crate::parameters::{parse_quorum, parse_strictness, parse_timeout};
 use crate::reply::{VersionsJson, page_response, response_bytes};
@@ -124,8 +124,4 @@ fn parse_request(key: &Address, query: Option<&str>, timeout: Duration) -> Resul
         request = request.after(&cursor).map_err(|error| bad_input(error.to_string()))?;
     }
     Ok((request, timeout))
-}
-
-fn bad_input(message: String) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }

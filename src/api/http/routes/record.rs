@@ -30,7 +30,7 @@ use serde_json::{Map, Value};
 use super::Route;
 use super::kv::write_id_or_new;
 use crate::access::{client_identity, read_body};
-use crate::error::{ApiError, ErrorCode};
+use crate::error::{ApiError, ErrorCode, bad_input};
 use crate::parameter_names::truncate;
 use crate::parameters::{QueryParams, RequestKind, supplied_id};
 use crate::state::AppState;
@@ -175,8 +175,4 @@ fn set_all(attributes: &RawObject<'_>) -> Result<RecordUpdate, ApiError> {
         changes.set(name, value);
     }
     Ok(changes)
-}
-
-fn bad_input(message: impl Into<String>) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }

@@ -27,7 +27,7 @@ use serde::Serialize;
 
 use super::kv::{expiry_from_ttl, item_response, read_value};
 use crate::access::client_identity;
-use crate::error::{ApiError, ErrorBody, ErrorJson};
+use crate::error::{ApiError, ErrorBody, ErrorJson, bad_input};
 use crate::parameter_names::{ITEM_POST, decode, truncate};
 use crate::parameters::{
     QueryParams, RequestKind, check_table_options, context_header, parse_timeout, parse_ttl, supplied_id,
@@ -265,8 +265,4 @@ fn parse_query(state: &AppState, parts: &Parts, address: &Address, kind: Request
 
 fn parse_integer(name: &str, value: &str) -> Result<i64, ApiError> {
     value.parse().map_err(|_| bad_input(format!("{name} = {:?} is invalid; use a 64-bit integer", truncate(value))))
-}
-
-fn bad_input(message: impl Into<String>) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }

@@ -25,7 +25,7 @@ use quorate_model::row::{
     Cell, CellSelection, CellWrite, Column, ColumnFamily, NewerCell, RowBuilder, RowStore, Timestamp,
 };
 use quorate_protocol::types::{Address, Strictness, TableName, WriteId};
-use quorate_protocol::wire::{Cursor, FailureCode, PutReply, RANGE_ITEMS_MAX};
+use quorate_protocol::wire::{Cursor, PutReply, RANGE_ITEMS_MAX};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -33,7 +33,7 @@ use serde_json::Value;
 use super::Route;
 use super::kv::write_id_or_new;
 use crate::access::{client_identity, read_body};
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::parameter_names::{decode, truncate};
 use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, set_expiry, supplied_id};
 use crate::state::AppState;
@@ -222,8 +222,4 @@ pub(super) fn parse_count(name: &str, value: &str) -> Result<u16, ApiError> {
         Ok(number) if (1..=RANGE_ITEMS_MAX).contains(&number) => Ok(number),
         _ => Err(bad_input(format!("{name} = {:?} is out of range; use 1 to {RANGE_ITEMS_MAX}", truncate(value)))),
     }
-}
-
-fn bad_input(message: impl Into<String>) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
 }

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use quorate_frontend::NodeItemStore;
 use quorate_model::row::{Cell, CellSelection, Column};
 use quorate_model::scan::{SCAN_LIMIT_MAX, ScanError, ScanItem, ScanPage, ScanRow, TableScan};
-use quorate_protocol::wire::{Failure, FailureCode};
+use quorate_protocol::wire::Failure;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -30,7 +30,7 @@ use super::Route;
 use super::range::{ItemJson, item_json};
 use super::row::parse_count;
 use crate::access::client_identity;
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::parameter_names::{self, QuerySpec, decode};
 use crate::parameters::{RequestKind, check_table_options, parse_limit, parse_quorum, parse_strictness, parse_timeout};
 use crate::path;
@@ -181,7 +181,7 @@ impl ScanParams {
             (Some(family), None, Some(name)) => CellSelection::Columns(Column { family, name }),
             _ => {
                 let text = "invalid selection of cells; use family alone, or with either column or columns";
-                return Err(ApiError::failed(FailureCode::BadInput, text));
+                return Err(bad_input(text));
             }
         };
         Ok(Self { scan, selection, versions, timeout })

@@ -31,7 +31,7 @@ use super::Route;
 use super::batch::deserialize_integer;
 use super::bulk::{BulkParams, BulkRun, delete_response, progress_status};
 use crate::access::{self, client_identity, principal, read_body};
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::parameter_names::{TABLE_READ, TABLE_UPDATE, TABLE_WRITE};
 use crate::state::{AppState, MemberQuery};
 use crate::{path, response};
@@ -152,7 +152,7 @@ async fn configure(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
     if hides_siblings(before, settings) {
         // No sibling may be discarded for settings that are then rejected.
         let checked = view.tables().change(&table, Some(settings), "", state.backend.now());
-        checked.map_err(|error| ApiError::failed(FailureCode::BadInput, error.to_string()))?;
+        checked.map_err(|error| bad_input(error.to_string()))?;
         if params.discard_siblings {
             audit(state, parts, "table.discard_siblings", &table)?;
         }
@@ -179,7 +179,7 @@ fn parse_settings(body: &[u8]) -> Result<SettingsChange, ApiError> {
     let invalid = |reason: &str| {
         let example = r#"{"conflicts": "siblings", "ttl_ms": 3600000, "versions": 1, "quorum": "strict"}"#;
         let text = format!("invalid table settings ({reason:.200}); send an object with any fields of {example}");
-        ApiError::failed(FailureCode::BadInput, text)
+        bad_input(text)
     };
     // Serde would also accept an array of the fields.
     if !body.trim_ascii_start().starts_with(b"{") {

@@ -11,13 +11,12 @@ use quorate_frontend::ClientIdentity;
 use quorate_model::expiry::{self, Ttl};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, WriteId};
-use quorate_protocol::wire::FailureCode;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::kv::read_value;
 use crate::access::client_identity;
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_input};
 use crate::parameters::{QueryParams, RequestKind, supplied_id};
 use crate::state::AppState;
 use crate::{path, response};
@@ -53,7 +52,7 @@ pub(super) async fn touch(
     timeout: Duration,
 ) -> Result<TouchResultJson, ApiError> {
     let text = "a touch needs ttl_ms or expires_at; use expires_at=never to remove the expiry";
-    let ttl = ttl.ok_or_else(|| ApiError::failed(FailureCode::BadInput, text))?;
+    let ttl = ttl.ok_or_else(|| bad_input(text))?;
     if w != 0 {
         address.table().require_ordinary("read or write quorums")?;
     }

@@ -52,7 +52,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Route;
-use crate::error::{ApiError, ErrorBody, ErrorCode};
+use crate::error::{ApiError, ErrorBody, ErrorCode, bad_input};
 use crate::parameter_names::{LAST_EVENT_ID, WATCH, decode};
 use crate::parameters::{parse_bool, parse_timeout, single_header};
 use crate::reply::VersionsJson;
@@ -275,7 +275,7 @@ impl WatchQuery {
         }
         if is_snapshot && cursor.is_some() {
             let text = "cannot combine snapshot with cursor; a cursor continues an unfinished snapshot by itself";
-            return Err(ApiError::failed(FailureCode::BadInput, text));
+            return Err(bad_input(text));
         }
         // `EventSource` repeats the original URL when it reconnects, so the header wins.
         let start = match single_header(&parts.headers, LAST_EVENT_ID)?.or(cursor.as_deref()) {
