@@ -27,7 +27,7 @@ use serde_json::{Value as Json, json};
 pub(crate) use self::store::{Fault, LATENCY, RequestKind, StoreRequest, TestStore};
 use self::store::{Shared, State};
 use crate::tables::{TableDefinition, TableName, read_definition};
-use crate::{Database, Error, ErrorKind, Operation, Requester, Session};
+use crate::{Database, Error, ErrorKind, Invocation, Operation, Requester, ResponseQuota, Session, StorageQuota};
 
 pub(crate) const REGION: &str = "us-east-1";
 pub(crate) const ACCOUNT: &str = "123456789012";
@@ -38,10 +38,19 @@ const RUN_TIME_MAX: Duration = Duration::from_secs(3_600);
 pub(crate) struct TestRequester {
     pub(crate) prefix: &'static str,
     pub(crate) level: AccessLevel,
+    pub(crate) invocation: Option<Invocation>,
+    pub(crate) storage_quota: Option<Arc<dyn StorageQuota>>,
+    pub(crate) response_quota: Option<Arc<dyn ResponseQuota>>,
 }
 
 /// The caller that may do everything.
-pub(crate) const ADMIN: TestRequester = TestRequester { prefix: "", level: AccessLevel::Admin };
+pub(crate) const ADMIN: TestRequester = TestRequester {
+    prefix: "",
+    level: AccessLevel::Admin,
+    invocation: None,
+    storage_quota: None,
+    response_quota: None,
+};
 
 impl Requester for TestRequester {
     fn authorize(&self, table: &TableName, level: AccessLevel) -> Result<(), Error> {
@@ -65,6 +74,18 @@ impl Requester for TestRequester {
 
     fn endpoint(&self) -> &'static str {
         "localhost:8000"
+    }
+
+    fn invocation(&self) -> Option<Invocation> {
+        self.invocation
+    }
+
+    fn storage_quota(&self, _: &TableName) -> Option<Arc<dyn StorageQuota>> {
+        self.storage_quota.clone()
+    }
+
+    fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {
+        self.response_quota.clone()
     }
 }
 

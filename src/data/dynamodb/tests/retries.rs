@@ -6,23 +6,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_model::item_store::Attempt::{self, First, Repeat};
 use quorate_model::item_store::ItemStore as _;
-use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::items::{cluster, get, key, key_request, put_request, sized_item, with};
 use super::write_path::{address, count_writes, counter, create_request, increment};
-use super::{ADMIN, Fault, RequestKind, TestCluster};
+use super::{ADMIN, Fault, RequestKind, TestCluster, TestRequester};
 use crate::envelope::Envelope;
 use crate::tables::TableName;
-use crate::{Error, ErrorKind, InjectedBug, Invocation, Receipts, Requester, StorageQuota, sweeper};
-
-/// A caller that may do everything, with the invocation of its request.
-struct Sdk {
-    invocation: Invocation,
-    quota: Option<Arc<dyn StorageQuota>>,
-}
+use crate::{Error, ErrorKind, InjectedBug, Invocation, Receipts, StorageQuota, sweeper};
 
 /// A quota that admits any growth of up to 1,000 bytes.
 struct SmallWritesOnly;
@@ -46,34 +39,9 @@ impl StorageQuota for NoRoom {
     }
 }
 
-impl Requester for Sdk {
-    fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
-        Ok(())
-    }
-
-    fn may_read(&self, _: &TableName) -> bool {
-        true
-    }
-
-    fn principal(&self) -> String {
-        ADMIN.principal()
-    }
-
-    fn endpoint(&self) -> &str {
-        ADMIN.endpoint()
-    }
-
-    fn invocation(&self) -> Option<Invocation> {
-        Some(self.invocation)
-    }
-
-    fn storage_quota(&self, _: &TableName) -> Option<Arc<dyn StorageQuota>> {
-        self.quota.clone()
-    }
-}
-
-fn sdk(id: usize, attempt: Attempt, signed_at: WallTime) -> Sdk {
-    Sdk { invocation: Invocation::new(&[&id.to_be_bytes()], signed_at, attempt), quota: None }
+/// Returns a caller that may do everything, with the invocation of its request.
+fn sdk(id: usize, attempt: Attempt, signed_at: WallTime) -> TestRequester {
+    TestRequester { invocation: Some(Invocation::new(&[&id.to_be_bytes()], signed_at, attempt)), ..ADMIN }
 }
 
 fn now(cluster: &TestCluster) -> WallTime {
@@ -234,7 +202,7 @@ fn batch_that_exceeds_a_quota_in_part_gets_the_same_answer_again() {
     let cluster = cluster();
     let puts = [key("a"), sized_item("b", 5_000)].map(|item| json!({"PutRequest": {"Item": item}}));
     for attempt in [First, Repeat] {
-        let caller = Sdk { quota: Some(Arc::new(SmallWritesOnly)), ..sdk(1, attempt, now(&cluster)) };
+        let caller = TestRequester { storage_quota: Some(Arc::new(SmallWritesOnly)), ..sdk(1, attempt, now(&cluster)) };
         let call = cluster.nodes[0].call_as(&caller, "BatchWriteItem", json!({"RequestItems": {"things": puts}}));
         assert_eq!(cluster.run(call), Ok(json!({"UnprocessedItems": {"things": [puts[1]]}})));
     }
@@ -244,7 +212,7 @@ fn batch_that_exceeds_a_quota_in_part_gets_the_same_answer_again() {
 fn table_without_room_for_overhead_only_answers_retries_and_deletes_items() {
     let cluster = cluster();
     let call = |id, operation, request| {
-        let caller = Sdk { quota: Some(Arc::new(NoRoom)), ..sdk(id, Repeat, now(&cluster)) };
+        let caller = TestRequester { storage_quota: Some(Arc::new(NoRoom)), ..sdk(id, Repeat, now(&cluster)) };
         cluster.run(cluster.nodes[0].call_as(&caller, operation, request))
     };
     let transaction = |token| json!({"ClientRequestToken": token, "TransactItems": [{"Delete": key_request("b")}]});
@@ -272,7 +240,7 @@ fn table_with_a_quota_archives_no_large_deleted_item() {
     let cluster = cluster();
     cluster.call("PutItem", put_request(&sized_item("a", 5_000))).unwrap();
     cluster.take_requests();
-    let caller = Sdk { quota: Some(Arc::new(SmallWritesOnly)), ..sdk(1, First, now(&cluster)) };
+    let caller = TestRequester { storage_quota: Some(Arc::new(SmallWritesOnly)), ..sdk(1, First, now(&cluster)) };
     let request = with(key_request("a"), &json!({"ReturnValues": "ALL_OLD"}));
     cluster.run(cluster.nodes[0].call_as(&caller, "DeleteItem", request)).unwrap();
     assert!(cluster.take_requests().iter().all(|request| request.value_bytes < 100));

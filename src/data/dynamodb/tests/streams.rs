@@ -6,13 +6,12 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use quorate_model::item_store::ItemStore as _;
-use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
 use quorate_protocol::wire::{FailureCode, WritePurpose};
 use serde_json::{Value as Json, json};
 
-use super::write_path::LimitedRequester;
-use super::{Fault, LATENCY, RequestKind, TestCluster, TestRequester, TestStore, create_table_request};
+use super::write_path::limited_requester;
+use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestRequester, TestStore, create_table_request};
 use crate::streams::{CutCause, PassStart, begin_pass, end_pass, maintain, trim};
 use crate::sweeper::Sweeper;
 use crate::tables::LeasedTable;
@@ -259,7 +258,7 @@ fn page_ends_at_one_megabyte_or_at_the_memory_quota() {
     }
     let mut iterator = fixture.iterator("TRIM_HORIZON");
     let limited = |bytes| {
-        let requester = LimitedRequester(bytes);
+        let requester = limited_requester(bytes);
         let call = fixture.cluster.nodes[0].call_as(&requester, "GetRecords", json!({"ShardIterator": iterator}));
         fixture.cluster.run(call).map(|reply| reply["Records"].as_array().unwrap().len()).map_err(|error| error.kind)
     };
@@ -311,7 +310,7 @@ fn bad_iterators_and_parameters_get_the_errors_of_aws() {
         assert_eq!(kind(fixture.cluster.call("DescribeStream", json!({"StreamArn": arn}))), expected);
     }
 
-    let outsider = TestRequester { prefix: "others", level: AccessLevel::Admin };
+    let outsider = TestRequester { prefix: "others", ..ADMIN };
     let call =
         |operation, request| fixture.cluster.run(fixture.cluster.nodes[0].call_as(&outsider, operation, request));
     let unknown_shard = json!({"StreamArn": arn, "ShardId": "s".repeat(28), "ShardIteratorType": "LATEST"});

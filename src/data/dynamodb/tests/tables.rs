@@ -4,7 +4,7 @@ use quorate_protocol::access::AccessLevel;
 use serde_json::{Value as Json, json};
 
 use super::items::{cluster, with};
-use super::{ACCOUNT, REGION, TestCluster, TestRequester, create_table_request};
+use super::{ACCOUNT, ADMIN, REGION, TestCluster, TestRequester, create_table_request};
 use crate::{ErrorKind, Operation};
 
 pub(super) fn arn(name: &str) -> String {
@@ -68,7 +68,8 @@ fn request_without_the_grant_or_with_a_foreign_arn_does_no_work() {
         let call = |prefix, level, table: String| {
             let request = with(request.clone(), &json!({parameter: table}));
             cluster.take_requests();
-            let result = cluster.run(cluster.nodes[0].call_as(&TestRequester { prefix, level }, operation, request));
+            let result =
+                cluster.run(cluster.nodes[0].call_as(&TestRequester { prefix, level, ..ADMIN }, operation, request));
             cluster.take_requests().is_empty().then(|| result.unwrap_err().kind)
         };
         let own = arn("things");
@@ -261,7 +262,7 @@ fn pages_of_names_reveal_neither_forbidden_nor_deleted_tables() {
         cluster.create_table(name, ("pk", "S"), None);
     }
     cluster.call("DeleteTable", json!({"TableName": "app-deleted"})).unwrap();
-    let requester = TestRequester { prefix: "app-", level: AccessLevel::Read };
+    let requester = TestRequester { prefix: "app-", level: AccessLevel::Read, ..ADMIN };
     let list = |request| cluster.run(cluster.nodes[1].call_as(&requester, "ListTables", request)).unwrap();
     assert_eq!(list(json!({"Limit": 2})), json!({"TableNames": ["app-a", "app-b"], "LastEvaluatedTableName": "app-b"}));
     assert_eq!(list(json!({"Limit": 1, "ExclusiveStartTableName": "app-b"})), json!({"TableNames": ["app-c"]}));

@@ -10,8 +10,8 @@ use quorate_protocol::types::{Address, DYNAMODB_TRANSACTIONS_TABLE, PartitionId}
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::write_path::LimitedRequester;
-use super::{Fault, RequestKind, StoreRequest, TestCluster, TestRequester};
+use super::write_path::limited_requester;
+use super::{ADMIN, Fault, RequestKind, StoreRequest, TestCluster, TestRequester};
 use crate::envelope::Envelope;
 use crate::transactions::Recovery;
 use crate::{Error, ErrorKind};
@@ -250,7 +250,8 @@ fn invalid_or_forbidden_request_writes_nothing() {
         ("even", AccessLevel::Admin, "TransactGetItems", gets(2)),
         ("", AccessLevel::Read, WRITE, actions([check(1, "attribute_exists(id)")])),
     ] {
-        let result = cluster.run(cluster.nodes[0].call_as(&TestRequester { prefix, level }, operation, request));
+        let result =
+            cluster.run(cluster.nodes[0].call_as(&TestRequester { prefix, level, ..ADMIN }, operation, request));
         assert_eq!(result.unwrap_err().kind, ErrorKind::AccessDenied);
     }
     assert!(cluster.take_requests().is_empty());
@@ -307,7 +308,7 @@ fn stored_items_count_toward_4_mb_and_the_memory_of_the_response() {
         assert!(cluster.call(operation, request).unwrap_err().message.contains("cannot exceed 4MB"));
     }
     for (operation, request) in [(WRITE, failing(2)), ("TransactGetItems", gets(2))] {
-        let result = cluster.run(cluster.nodes[0].call_as(&LimitedRequester(500_000), operation, request));
+        let result = cluster.run(cluster.nodes[0].call_as(&limited_requester(500_000), operation, request));
         assert_eq!(result.unwrap_err().kind, ErrorKind::Throttling);
     }
     cluster.advance(Duration::from_secs(1));
@@ -332,7 +333,7 @@ fn one_principal_cannot_use_up_the_transactions_of_a_node() {
     // Each transaction waits for its record, and then fails.
     cluster.set_hook(|request| is_record(request).then_some(Fault::Fail(FailureCode::NotApplied)));
     let large = actions((0..100).map(|id| json!({"Delete": key(2 * id)})));
-    let other = TestRequester { prefix: "even", level: AccessLevel::Write };
+    let other = TestRequester { prefix: "even", level: AccessLevel::Write, ..ADMIN };
     for _ in 0..2 {
         cluster.call("GetItem", key(0)).unwrap();
         let flood = join_all((0..170).map(|_| node.call(WRITE, large.clone())));
@@ -374,7 +375,7 @@ fn token_applies_once_for_each_principal_and_only_to_the_same_parameters() {
         assert_eq!(error.kind, ErrorKind::IdempotentParameterMismatch);
     }
     assert_eq!(cluster.balances(), [11, 0]);
-    let other = TestRequester { prefix: "even", level: AccessLevel::Write };
+    let other = TestRequester { prefix: "even", level: AccessLevel::Write, ..ADMIN };
     cluster.run(cluster.nodes[0].call_as(&other, WRITE, update)).unwrap();
     assert_eq!(cluster.balances(), [12, 0]);
 }

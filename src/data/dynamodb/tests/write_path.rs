@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
-use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::items::{batch_of_puts, cluster, get, key, key_request, put_request, sized_item, with};
-use super::{ADMIN, Fault, LATENCY, RequestKind, StoreRequest, TestCluster};
+use super::{ADMIN, Fault, LATENCY, RequestKind, StoreRequest, TestCluster, TestRequester};
 use crate::envelope::Envelope;
-use crate::tables::TableName;
 use crate::value::{Item, Value};
-use crate::{Error, ErrorKind, InjectedBug, Operation, Requester, ResponseQuota, Session, StorageQuota};
+use crate::{Error, ErrorKind, InjectedBug, Operation, ResponseQuota, Session, StorageQuota};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -412,36 +410,14 @@ fn unprocessed_put_if_absent_is_returned_as_such() {
     assert_eq!(response["UnprocessedItems"], json!({"things": [puts[1]]}));
 }
 
-/// A caller that may do everything, and whose quota counts the bytes that it admits.
-#[derive(Clone, Default)]
-struct MeteredRequester(Arc<AtomicU64>);
+/// A quota that counts the bytes that it admits.
+#[derive(Default)]
+struct Meter(AtomicU64);
 
-impl StorageQuota for MeteredRequester {
+impl StorageQuota for Meter {
     fn admit(&self, bytes: u64) -> Result<(), Error> {
         self.0.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
-    }
-}
-
-impl Requester for MeteredRequester {
-    fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
-        Ok(())
-    }
-
-    fn may_read(&self, _: &TableName) -> bool {
-        true
-    }
-
-    fn principal(&self) -> String {
-        ADMIN.principal()
-    }
-
-    fn endpoint(&self) -> &str {
-        ADMIN.endpoint()
-    }
-
-    fn storage_quota(&self, _: &TableName) -> Option<Arc<dyn StorageQuota>> {
-        Some(Arc::new(self.clone()))
     }
 }
 
@@ -449,20 +425,22 @@ impl Requester for MeteredRequester {
 fn write_that_is_repeated_after_a_conflict_counts_once_toward_the_quota() {
     let cluster = warm_cluster();
     cluster.fail_next(RequestKind::Write, Fault::DelayRequest(SECOND));
-    let requester = MeteredRequester::default();
+    let meter = Arc::new(Meter::default());
+    let requester = TestRequester { storage_quota: Some(meter.clone()), ..ADMIN };
     let put = cluster.nodes[0].call_as(&requester, "PutItem", put_request(&sized_item("a", 10_000)));
     let (put, other) = cluster.run(join(put, cluster.nodes[1].call("UpdateItem", increment())));
     assert_eq!((failure(put), failure(other), count_writes(&cluster)), (None, None, 3));
-    assert!((10_000..11_000).contains(&requester.0.load(Ordering::Relaxed)));
+    assert!((10_000..11_000).contains(&meter.0.load(Ordering::Relaxed)));
 }
 
 #[test]
 fn index_entries_count_toward_the_quota_but_stream_records_do_not() {
     let cluster = warm_cluster();
     let admitted_kilobytes = |operation, request| {
-        let requester = MeteredRequester::default();
+        let meter = Arc::new(Meter::default());
+        let requester = TestRequester { storage_quota: Some(meter.clone()), ..ADMIN };
         cluster.run(cluster.nodes[0].call_as(&requester, operation, request)).unwrap();
-        requester.0.load(Ordering::Relaxed) / 1_000
+        meter.0.load(Ordering::Relaxed) / 1_000
     };
     let put = |text: &str| {
         admitted_kilobytes("PutItem", put_request(&with(key("a"), &json!({"pad": {"S": text.repeat(2_000)}}))))
@@ -504,36 +482,17 @@ fn batch_waits_for_a_slow_catalog_only_a_few_times() {
     }
 }
 
-/// A caller that may do everything, and whose responses may take this many bytes.
-#[derive(Clone, Copy)]
-pub(super) struct LimitedRequester(pub(super) usize);
+struct ResponseLimit(usize);
 
-impl ResponseQuota for LimitedRequester {
+impl ResponseQuota for ResponseLimit {
     fn reserve(&self, bytes: usize) -> Result<(), Error> {
         if bytes <= self.0 { Ok(()) } else { Err(Error::new(ErrorKind::Throttling, "no memory")) }
     }
 }
 
-impl Requester for LimitedRequester {
-    fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
-        Ok(())
-    }
-
-    fn may_read(&self, _: &TableName) -> bool {
-        true
-    }
-
-    fn principal(&self) -> String {
-        ADMIN.principal()
-    }
-
-    fn endpoint(&self) -> &str {
-        ADMIN.endpoint()
-    }
-
-    fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {
-        Some(Arc::new(*self))
-    }
+/// Returns a caller that may do everything, and whose responses may take this many bytes.
+pub(super) fn limited_requester(bytes: usize) -> TestRequester {
+    TestRequester { response_quota: Some(Arc::new(ResponseLimit(bytes))), ..ADMIN }
 }
 
 #[test]
@@ -545,7 +504,7 @@ fn request_without_memory_for_its_response_is_refused_and_changes_nothing() {
     }
     let before = cluster.call("GetItem", key_request("a")).unwrap();
     let call =
-        |bytes, operation, body| cluster.run(cluster.nodes[0].call_as(&LimitedRequester(bytes), operation, body));
+        |bytes, operation, body| cluster.run(cluster.nodes[0].call_as(&limited_requester(bytes), operation, body));
     let old = json!({"ReturnValues": "ALL_OLD"});
     let table = key_request("a")["TableName"].as_str().unwrap().to_owned();
     let batch = json!({"RequestItems": {&table: {"Keys": [key("a"), key("b")]}}});
