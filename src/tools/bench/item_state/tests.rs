@@ -1,33 +1,12 @@
 //! Tests of key ownership, key sampling and context caching.
 
-use std::time::Duration;
-
 use super::*;
-use crate::operations::OpMix;
-use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
-use crate::store::Api;
+use crate::fixtures;
+use crate::settings::{KeyDistribution, RunSettings, ValueSize};
 use crate::values::ValueTag;
 
 fn settings(keys: u64) -> RunSettings {
-    RunSettings {
-        api: Api::Native,
-        mix: OpMix { put: 1, ..OpMix::default() },
-        keys: KeyDistribution::Zipfian(0.99),
-        key_count: keys,
-        items_per_key: 1,
-        value: ValueSize::Fixed(100),
-        pace: Pacing::Closed,
-        in_flight: 1,
-        duration: Duration::from_secs(1),
-        warmup: Duration::ZERO,
-        blind: false,
-        replace: false,
-        verify: false,
-        timeout: Duration::from_secs(1),
-        seed: 1,
-        processes: 1,
-        table: "bench".to_owned(),
-    }
+    RunSettings { key_count: keys, value: ValueSize::Fixed(100), in_flight: 1, ..fixtures::settings() }
 }
 
 #[test]

@@ -3,32 +3,8 @@
 use std::time::Duration;
 
 use super::*;
+use crate::fixtures;
 use crate::observer::RunPhase;
-use crate::operations::OpMix;
-use crate::settings::{KeyDistribution, Pacing, ValueSize};
-use crate::store::Api;
-
-fn settings(processes: u16) -> RunSettings {
-    RunSettings {
-        api: Api::Native,
-        mix: OpMix { get: 1, ..OpMix::default() },
-        keys: KeyDistribution::Uniform,
-        key_count: 100,
-        items_per_key: 1,
-        value: ValueSize::Fixed(10),
-        pace: Pacing::Closed,
-        in_flight: 8,
-        duration: Duration::from_secs(1),
-        warmup: Duration::ZERO,
-        blind: false,
-        replace: false,
-        verify: false,
-        timeout: Duration::from_secs(1),
-        seed: 1,
-        processes,
-        table: "bench".to_owned(),
-    }
-}
 
 /// An observer that records every progress update.
 #[derive(Default)]
@@ -44,7 +20,8 @@ impl RunObserver for RecordingObserver {
 fn spawn_workers(processes: u16, script: &str) -> WorkerProcesses {
     let arguments = ["-c", script].map(Into::into).to_vec();
     let worker_command = WorkerCommand { program: "/bin/sh".into(), arguments };
-    WorkerProcesses::start(&settings(processes), Preparation::Load, None, &worker_command).expect("/bin/sh starts")
+    let settings = RunSettings { processes, duration: Duration::from_secs(1), ..fixtures::settings() };
+    WorkerProcesses::start(&settings, Preparation::Load, None, &worker_command).expect("/bin/sh starts")
 }
 
 #[tokio::test(flavor = "current_thread")]

@@ -1,27 +1,10 @@
 //! Tests of benchmark settings validation.
 
 use super::*;
+use crate::fixtures;
 
 fn valid_settings() -> RunSettings {
-    RunSettings {
-        api: Api::Native,
-        mix: OpMix { get: 95, put: 5, ..OpMix::default() },
-        keys: KeyDistribution::Zipfian(0.99),
-        key_count: 20_000,
-        items_per_key: 1,
-        value: ValueSize::Fixed(1024),
-        pace: Pacing::Closed,
-        in_flight: 64,
-        duration: Duration::from_secs(10),
-        warmup: Duration::from_millis(1500),
-        blind: false,
-        replace: false,
-        verify: false,
-        timeout: Duration::from_secs(2),
-        seed: 1,
-        processes: 1,
-        table: "bench".to_owned(),
-    }
+    RunSettings { mix: OpMix { get: 95, put: 5, ..OpMix::default() }, key_count: 20_000, ..fixtures::settings() }
 }
 
 /// Applies `change` to valid settings and returns the validation error.

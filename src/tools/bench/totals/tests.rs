@@ -3,30 +3,12 @@
 use std::time::Duration;
 
 use super::*;
-use crate::operations::OpMix;
+use crate::fixtures;
 use crate::settings::{KeyDistribution, Pacing, ValueSize};
-use crate::store::Api;
 
 fn settings() -> RunSettings {
-    RunSettings {
-        api: Api::Native,
-        mix: OpMix { put: 1, ..OpMix::default() },
-        keys: KeyDistribution::Uniform,
-        key_count: 1000,
-        items_per_key: 1,
-        value: ValueSize::Fixed(1024),
-        pace: Pacing::Closed,
-        in_flight: 256,
-        duration: Duration::from_secs(2),
-        warmup: Duration::ZERO,
-        blind: false,
-        replace: false,
-        verify: false,
-        timeout: Duration::from_secs(2),
-        seed: 1,
-        processes: 2,
-        table: "bench".to_owned(),
-    }
+    let duration = Duration::from_secs(2);
+    RunSettings { value: ValueSize::Fixed(1024), in_flight: 256, duration, processes: 2, ..fixtures::settings() }
 }
 
 fn counts(values: &[u64]) -> LatencyDistribution {
