@@ -1,7 +1,7 @@
 //! Sample reports for tests.
 
 use quorate_protocol::replica::inspection::{InspectedReplica, Inspection, ReplicaContents, ReplicaReport};
-use quorate_protocol::ring::KeyHash;
+use quorate_protocol::ring::{ClusterMetadata, KeyHash, Layout, Member, RingParameters, Roster};
 use quorate_protocol::types::{ActorId, Address, ClusterId, Hlc, NodeId, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
@@ -40,6 +40,22 @@ pub fn member(node: u128, status: Result<NodeStatus, String>) -> MemberStatus {
     let name = Some(format!("n{node}"));
     let address = ([127, 0, 0, 1], 1).into();
     MemberStatus { name, node: Some(NodeId::new(node)), address, zone: String::new(), status }
+}
+
+/// Returns the roster entry of the node `id`, which is also its port.
+#[must_use]
+pub fn roster_member(id: u16) -> Member {
+    let address = ([127, 0, 0, 1], id).into();
+    Member { id: NodeId::new(id.into()), name: format!("n{id}"), zone: String::new(), weight: 1, address }
+}
+
+/// Returns the metadata of a new cluster with three nodes and four partitions.
+#[must_use]
+pub fn metadata() -> ClusterMetadata {
+    let roster = Roster::new((1..4).map(roster_member).collect()).expect("the members are distinct");
+    let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
+    let layout = Layout::initial(&roster, parameters).expect("the parameters are valid");
+    ClusterMetadata::initial(&roster, layout).expect("the layout has the members of the roster")
 }
 
 /// A time three minutes after the sample versions were written.

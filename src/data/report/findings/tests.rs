@@ -10,7 +10,7 @@ use quorate_protocol::wire::{
 };
 
 use super::*;
-use crate::test_util::{member, peer, status};
+use crate::test_util::{member, peer, roster_member, status};
 
 /// A cluster of 64 partitions in which every member responds, until a test changes its report.
 struct Sample {
@@ -24,13 +24,7 @@ struct Sample {
 impl Sample {
     /// Creates one node for each character of `zones`, where `-` is no zone.
     fn new(zones: &str, replicas: u8) -> Self {
-        let listed = |(n, zone): (u16, char)| Member {
-            id: NodeId::new(n.into()),
-            name: format!("n{n}"),
-            zone: zone.to_string().replace('-', ""),
-            weight: 1,
-            address: ([127, 0, 0, 1], n).into(),
-        };
+        let listed = |(n, zone): (u16, char)| Member { zone: zone.to_string().replace('-', ""), ..roster_member(n) };
         let roster = Roster::new((1..).zip(zones.chars()).map(listed).collect()).unwrap();
         let parameters = RingParameters { partitions: 64, replicas, hash_seed: 1 };
         let layout = Layout::initial(&roster, parameters).unwrap();

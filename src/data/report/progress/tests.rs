@@ -3,35 +3,19 @@
 use std::time::Duration;
 
 use quorate_protocol::ring::{
-    DownCause, Layout, LayoutNode, Member, MemberRegistry, OutNode, Removal, RemovedBy, RingParameters, Roster, replan,
+    DownCause, Layout, LayoutNode, MemberRegistry, OutNode, Removal, RemovedBy, RingParameters, Roster, replan,
 };
 use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
 
 use super::*;
-
-fn member(id: u16) -> Member {
-    Member {
-        id: NodeId::new(id.into()),
-        name: format!("n{id}"),
-        zone: String::new(),
-        weight: 1,
-        address: ([127, 0, 0, 1], id).into(),
-    }
-}
-
-/// Returns the metadata of a new three-node cluster.
-fn cluster() -> ClusterMetadata {
-    let roster = Roster::new((1..4).map(member).collect()).unwrap();
-    let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
-    ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap()
-}
+use crate::test_util::{self, roster_member};
 
 /// Returns the metadata of a three-node cluster to which a fourth node was added.
 fn grown() -> ClusterMetadata {
-    let first = cluster();
+    let first = test_util::metadata();
     let layout_node = |id: u128| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 };
     let layout = first.layout().next((1..5).map(layout_node).collect(), Vec::new(), "ann").unwrap();
-    let roster = Roster::new((1..5).map(member).collect()).unwrap();
+    let roster = Roster::new((1..5).map(roster_member).collect()).unwrap();
     first.next(MemberRegistry::default().with_roster(layout.id(), &roster), layout).unwrap()
 }
 
@@ -219,10 +203,10 @@ fn text_suggests_accept_loss_if_most_owners_are_dead() {
             current.layout().layout_nodes().iter().filter(|layout_node| layout_node.node != NodeId::new(dead)).cloned();
         let layout_node = LayoutNode { node: NodeId::new(new.into()), zone: String::new(), weight: 1 };
         let layout = current.layout().next(remaining.chain([layout_node]).collect(), Vec::new(), "ann").unwrap();
-        let registry = registry.with_roster(layout.id(), &Roster::new(vec![member(new)]).unwrap());
+        let registry = registry.with_roster(layout.id(), &Roster::new(vec![roster_member(new)]).unwrap());
         current.next(registry, layout).unwrap()
     };
-    let first = cluster();
+    let first = test_util::metadata();
     let one = replaced(&first, 1, 4);
     let output = text(&one, &reports_during_transfer(first.layout(), &one, 2..5));
     assert!(!output.contains("--accept-loss"), "{output}");
@@ -325,7 +309,7 @@ fn loss_check_finds_the_owners_of_a_displaced_layout() {
     let current = grown();
     let partition = current.layout().partitions().next().unwrap();
     let former = [8, 9].map(NodeId::new);
-    let roster = Roster::new((8..10).map(member).collect()).unwrap();
+    let roster = Roster::new((8..10).map(roster_member).collect()).unwrap();
     let dead = Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false };
     let registry = current.registry().clone().with_roster(current.layout().id(), &roster);
     let registry = registry.with_removal(former[0], dead.clone()).with_removal(former[1], dead);

@@ -408,31 +408,14 @@ async fn connect_new_nodes(
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{Layout, LayoutNode, Member, RingParameters, Roster};
-    use quorate_protocol::types::NodeId;
+    use quorate_report::test_util;
 
     use super::*;
-
-    /// Returns the metadata after `author` changes the weight of the first node.
-    fn with_weight(from: &ClusterMetadata, weight: u32, author: &str) -> ClusterMetadata {
-        let mut layout_nodes: Vec<LayoutNode> = from.layout().layout_nodes().to_vec();
-        layout_nodes[0].weight = weight;
-        let layout = from.layout().next(layout_nodes, Vec::new(), author).unwrap();
-        from.next(from.registry().clone(), layout).unwrap()
-    }
+    use crate::cluster::tests::with_weight;
 
     #[test]
     fn stale_commit_id_error_describes_the_intervening_change() {
-        let member = |id: u16| Member {
-            id: NodeId::new(id.into()),
-            name: format!("n{id}"),
-            zone: String::new(),
-            weight: 1,
-            address: ([127, 0, 0, 1], id).into(),
-        };
-        let roster = Roster::new((1..4).map(member).collect()).unwrap();
-        let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
-        let first = ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap();
+        let first = test_util::metadata();
         let name = |plan: &ClusterMetadata| LayoutIdArg(plan.layout().id().to_string());
         let planned = with_weight(&first, 2, "ann");
         check_commit_id(&name(&planned), &first, &planned).unwrap();

@@ -136,30 +136,10 @@ pub(super) fn propagation_summary(
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{Layout, LayoutNode, RingParameters, Roster};
+    use quorate_report::test_util;
 
     use super::*;
-
-    fn cluster() -> ClusterMetadata {
-        let member = |id: u16| Member {
-            id: NodeId::new(id.into()),
-            name: format!("n{id}"),
-            zone: String::new(),
-            weight: 1,
-            address: ([127, 0, 0, 1], id).into(),
-        };
-        let roster = Roster::new((1..4).map(member).collect()).unwrap();
-        let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
-        ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap()
-    }
-
-    /// Returns the metadata after `author` changes the weight of the first node.
-    fn with_weight(from: &ClusterMetadata, weight: u32, author: &str) -> ClusterMetadata {
-        let mut layout_nodes: Vec<LayoutNode> = from.layout().layout_nodes().to_vec();
-        layout_nodes[0].weight = weight;
-        let layout = from.layout().next(layout_nodes, Vec::new(), author).unwrap();
-        from.next(from.registry().clone(), layout).unwrap()
-    }
+    use crate::cluster::tests::with_weight;
 
     fn responses_from(metadata: [Option<&ClusterMetadata>; 3]) -> BTreeMap<NodeId, Option<ClusterMetadata>> {
         (1..).map(NodeId::new).zip(metadata.map(Option::<&ClusterMetadata>::cloned)).collect()
@@ -167,7 +147,7 @@ mod tests {
 
     #[test]
     fn summary_counts_the_members_that_have_the_change() {
-        let current = cluster();
+        let current = test_util::metadata();
         let desired = with_weight(&current, 2, "ann");
         let all = responses_from([Some(&desired), Some(&desired), Some(&desired)]);
         assert_eq!(propagation_summary(&desired, &all).unwrap(), "committed on 3 of 3 members");
@@ -183,7 +163,7 @@ mod tests {
 
     #[test]
     fn superseded_layout_error_names_the_winner_and_its_author() {
-        let current = cluster();
+        let current = test_util::metadata();
         let a = with_weight(&current, 2, "ann");
         let b = with_weight(&current, 3, "bob");
         let (lost, won) = if a.layout().id() < b.layout().id() { (a, b) } else { (b, a) };

@@ -1,7 +1,7 @@
 //! Tests of the validation and retry behavior of `cluster create`.
 
 use clap::Parser as _;
-use quorate_protocol::ring::Layout;
+use quorate_protocol::ring::{ClusterMetadata, Layout};
 
 use super::*;
 
@@ -14,6 +14,14 @@ struct TestCli {
 fn check(line: &str) -> Result<CreatePlan, String> {
     let words = ["create"].into_iter().chain(line.split_whitespace());
     TestCli::try_parse_from(words).unwrap().args.validate().map_err(|error| error.to_string())
+}
+
+/// Returns the metadata after `author` changes the weight of the first node.
+pub(super) fn with_weight(from: &ClusterMetadata, weight: u32, author: &str) -> ClusterMetadata {
+    let mut layout_nodes = from.layout().layout_nodes().to_vec();
+    layout_nodes[0].weight = weight;
+    let layout = from.layout().next(layout_nodes, Vec::new(), author).unwrap();
+    from.next(from.registry().clone(), layout).unwrap()
 }
 
 const NODES: &str = "n1=127.0.0.1:1 n2=127.0.0.1:2 n3=127.0.0.1:3";
