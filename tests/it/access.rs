@@ -493,8 +493,7 @@ fn grants_survive_restart() {
         ["list", "key list", "token list"].map(|line| cluster.access(line).expect_code(0).text())
     };
     let before = lists(&cluster);
-    cluster.nodes[0].kill();
-    cluster.start_node(0);
+    cluster.kill_and_restart(0);
     cluster.wait_all_ready();
     assert_eq!(lists(&cluster), before);
     as_carol(&cluster, "put k v --table carts").expect_code(0);
@@ -535,8 +534,7 @@ fn returning_node_does_not_undo_a_revoke() {
 fn node_with_an_empty_disk_receives_the_policy() {
     let mut cluster = start(ClusterOptions::SMALL);
     cluster.access("grant carol read table:carts").expect_code(0);
-    cluster.nodes[2].kill();
-    std::fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
+    cluster.kill_and_wipe(2);
     let seed = cluster.address(0).to_string();
     cluster.nodes[2].set_env("QUORATE_SEEDS", seed);
     cluster.start_node(2);
@@ -556,8 +554,7 @@ fn node_with_an_empty_disk_receives_the_policy() {
 #[ignore = "system"]
 fn removed_member_loses_its_shard_connections() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL });
-    cluster.nodes[3].signal(Signal::TERM);
-    cluster.nodes[3].wait();
+    cluster.nodes[3].terminate();
     let mut connection = Connection::to_shard(&cluster, "n4", 0);
     connection.call(&get("payroll")).expect("a member needs no grant");
     let command = format!("cluster change --remove n4 --dead --admin ops {TIMEOUT}");
@@ -589,14 +586,12 @@ fn member_that_left_cannot_keep_a_connection_open() {
 #[ignore = "system"]
 fn removed_node_at_a_seed_address_cannot_add_grants() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL });
-    cluster.nodes[3].signal(Signal::TERM);
-    cluster.nodes[3].wait();
+    cluster.nodes[3].terminate();
     change(&cluster, &["--remove", "n4", "--dead", "--timeout", "2s"]);
     cluster.start_node(3);
     // This stands for an edit of the removed node's disk.
     cluster.change_access(3, &AccessPolicy::full_access(&"eve".parse().unwrap()));
-    cluster.nodes[2].kill();
-    std::fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
+    cluster.kill_and_wipe(2);
     let seeds = format!("{},{}", cluster.address(3), cluster.address(0));
     cluster.nodes[2].set_env("QUORATE_SEEDS", seeds);
     cluster.start_node(2);
@@ -611,8 +606,7 @@ fn removed_node_at_a_seed_address_cannot_add_grants() {
 #[ignore = "system"]
 fn join_and_layout_change_cannot_carry_grants() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
-    cluster.nodes[2].kill();
-    std::fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
+    cluster.kill_and_wipe(2);
     cluster.start_node(2);
     let (spec, metadata) = runtime().block_on(async {
         let admin = AdminClient::connect(&cluster.credentials("ops"), cluster.address(0), DEADLINE).await.unwrap();

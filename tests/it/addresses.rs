@@ -69,8 +69,7 @@ impl Network {
     }
 
     fn stop(&mut self, node: usize) {
-        self.cluster.nodes[node].signal(Signal::TERM);
-        assert!(self.cluster.nodes[node].wait().success());
+        self.cluster.nodes[node].stop_cleanly();
     }
 
     fn stop_all(&mut self) {
@@ -240,9 +239,8 @@ fn name_resolves_only_later() {
     net.wait_for_status(IPS[0], |status| {
         status.contains(": cannot resolve kv2") && status.contains("n1 cannot resolve kv4")
     });
-    wait_for("the lookup error in the HTTP status", || {
-        let errors = net.cluster.status(0)["node"]["resolve_errors"].to_string();
-        if errors.contains("cannot resolve kv4") { Ok(()) } else { Err(errors) }
+    net.cluster.wait_for_status(0, "the lookup error in the HTTP status", |status| {
+        status["node"]["resolve_errors"].to_string().contains("cannot resolve kv4")
     });
     set_hosts(IPS);
     net.wait_writable(&net.client("kv1"));

@@ -231,8 +231,7 @@ fn actions_without_a_quorum_are_recorded_and_survive_a_restart() {
     fs::rename(cluster.path("renewed.crt"), cluster.path("certs/n1.crt")).unwrap();
     cluster.nodes[0].signal(Signal::HUP);
     cluster.nodes[0].wait_for_log("certificates.reload");
-    cluster.nodes[0].signal(Signal::TERM);
-    cluster.nodes[0].wait();
+    cluster.nodes[0].terminate();
 
     cluster.nodes[0].add_argument("--accept-loss");
     (0..2).for_each(|node| cluster.start_node(node));

@@ -237,8 +237,7 @@ fn minio_serves_as_a_repository() {
     let _minio = ChildGuard(minio.stdin(Stdio::null()).spawn().expect("failed to start minio; run `make deps-system`"));
     source.fill_with_every_kind();
     wait_for("MinIO creates a bucket", || {
-        let response = s3.http.try_request("PUT", &s3.presign("PUT", "/store", None), &[], &[])?;
-        if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
+        s3.http.try_request("PUT", &s3.presign("PUT", "/store", None), &[], &[])?.check_status(200)
     });
     let repository = Repository::on_s3(&s3, "s3://store");
     let ids = [0, 1].map(|seed| write_and_back_up(&source, &repository, seed));

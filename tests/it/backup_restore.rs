@@ -228,13 +228,9 @@ fn expired_values_are_skipped_and_counted() {
             source.run(line);
         }
         source.create(&repository);
-        let read = source.command("get k").run();
-        if read.code == Some(0) { Ok(()) } else { Err(read.to_string()) }
+        source.command("get k").run().check_code(0)
     });
-    wait_for("the values expire", || {
-        let read = source.command("get mixed").run();
-        if read.code == Some(0) { Ok(()) } else { Err(read.to_string()) }
-    });
+    wait_for("the values expire", || source.command("get mixed").run().check_code(0));
     assert_counts(&target.restore(&repository, "latest"), &[("restored", 1), ("expired", 1)]);
     assert_same(&target.contents(), &source.contents());
 }
@@ -250,10 +246,7 @@ fn rollback_deletes_items_whose_saved_values_have_expired() {
         let summary = site.create(&repository);
         if summary["items"] == 2 { Ok(()) } else { Err(summary.to_string()) }
     });
-    wait_for("the values expire", || {
-        let read = site.command("get k").run();
-        if read.code == Some(4) { Ok(()) } else { Err(read.to_string()) }
-    });
+    wait_for("the values expire", || site.command("get k").run().check_code(4));
     site.run("put k new --table t.cas");
     site.run("put k new");
     for (options, deleted) in [("replace", 0), ("skip --delete-others", 0), ("replace --delete-others", 2)] {

@@ -60,8 +60,7 @@ fn recorded_backup_is_shown_at_once_and_after_a_restart() {
     assert!(text.contains("last verified backup: 3h old (second in /backups)") && !text.contains("first"), "{text}");
     assert_eq!(cluster.quorate().args(["status", "--json"]).run().json()["backups"][0]["id"], "second");
 
-    cluster.nodes[0].kill();
-    cluster.start_node(0);
+    cluster.kill_and_restart(0);
     let started = wait_for("the restarted node has read the table", || {
         let page = cluster.http(0).get("/metrics").to_string();
         let series = "quorate_backup_last_success_timestamp_seconds{repository=\"/backups\"} ";

@@ -412,8 +412,7 @@ fn corrupt_and_repair_versions(loses_row: bool) {
     });
     wait_for_slowly("the losses are accepted", || {
         site.command("cluster accept-loss --yes").run();
-        let output = site.command("cluster losses").run();
-        if output.code == Some(0) { Ok(()) } else { Err(output.to_string()) }
+        site.command("cluster losses").run().check_code(0)
     });
     // An unchanged head does not hide the losses from the next backup.
     site.backup(&repository, "create --retry-for 1s").run().expect_code(1).expect_stderr(&[&names[0], &new]);

@@ -17,7 +17,6 @@ use quorate_protocol::wire::{
 use crate::findings::{REJECTED_PEER, wait_for_agreement};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, make_certificates, runtime};
 use crate::support::http::item_path;
-use crate::support::process::Signal;
 use crate::support::raw_frames::{RawConnection, frame, hello_for};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -297,8 +296,7 @@ fn malformed_frames_from_a_client_close_only_its_session() {
 fn malformed_frames_from_a_member_close_only_its_session() {
     let mut target = TargetCluster::new();
     // Stop n3 and impersonate it with its certificate.
-    target.cluster.nodes[2].signal(Signal::TERM);
-    target.cluster.nodes[2].wait();
+    target.cluster.nodes[2].terminate();
     let member = target.cluster.credentials("n3");
     let [control, shard] = target.ports();
     let runtime = runtime();

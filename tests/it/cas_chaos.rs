@@ -7,7 +7,6 @@
 //! - Exactly one of 64 concurrent put-if-absent calls wins.
 //! - A lock never has two conflicting holders, and its tokens rise.
 
-use std::fs;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -383,8 +382,7 @@ fn registers_counters_and_locks_stay_correct_under_faults() {
     cluster.wait_ready(&MEMBERS);
     load.expect_progress("network healed");
 
-    cluster.nodes[1].kill();
-    fs::remove_dir_all(cluster.path("n2")).expect("failed to remove the data directory");
+    cluster.kill_and_wipe(1);
     cluster.start_node(1);
     load.expect_progress("n2 wiped");
     cluster.create_with_nodes(3, &[]).expect_code(0);

@@ -117,9 +117,7 @@ fn objects_and_files_match_after_crashes_and_damage() {
     let directories = ["hdd", "n2/chunks", "n3/chunks"].map(|name| cluster.path(name));
     fs::create_dir(&directories[0]).unwrap();
     set_chunk_dir(&mut cluster, 0, &directories[0]);
-    let address = cluster.s3_address(0).to_string();
-    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", address);
-    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.enable_s3(0);
     cluster.launch();
     let s3 = s3_client(&cluster, "app");
     let runtime = runtime();
@@ -190,8 +188,7 @@ fn objects_and_files_match_after_crashes_and_damage() {
         Ok(found) if deleted.iter().any(|hash| !found.contains(hash)) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    cluster.nodes[2].kill();
-    cluster.start_node(2);
+    cluster.kill_and_restart(2);
     cluster.wait_all_ready();
 
     // Without any read, the next scrub restores lost files, and removes those that have no row.
@@ -221,8 +218,7 @@ fn chunk_directory_is_moved_and_its_loss_is_a_lost_disk() {
     let [root, default, hdd] = ["", "n1/chunks", "hdd"].map(|name| cluster.path(name));
     let run = |line: &str| drop(shell(line, &root).expect_code(0));
     wait_for_slowly("n1 has the files", || check_files(&cluster, 0, &default, &objects));
-    cluster.nodes[0].signal(Signal::TERM);
-    cluster.nodes[0].wait();
+    cluster.nodes[0].terminate();
 
     set_chunk_dir(&mut cluster, 0, &hdd);
     for (step, reason) in [
@@ -289,9 +285,7 @@ fn failing_chunk_disk_is_reported_and_fails_no_upload() {
     let disk = LoopDisk::mount();
     let directory = disk.0.path().join("mount");
     set_chunk_dir(&mut cluster, 0, &directory);
-    let address = cluster.s3_address(0).to_string();
-    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", address);
-    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.enable_s3(0);
     cluster.launch();
     let s3 = s3_client(&cluster, "app");
     wait_for("the bucket exists", || match s3.request("PUT", &format!("/{BUCKET}"), None, &[]).status {

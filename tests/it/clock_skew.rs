@@ -205,10 +205,7 @@ fn s3_signatures_expire_by_the_corrected_clock() {
             let signed_at = SystemTime::now() + Duration::from_secs((ahead + SKEW_SECS).unsigned_abs());
             s3.http.get(&s3.presign_at(signed_at, "GET", "/", None))
         };
-        wait_for("the node accepts a current URL", || {
-            let response = list_buckets(0);
-            if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
-        });
+        wait_for("the node accepts a current URL", || list_buckets(0).check_status(200));
         for (ahead, error) in [(-SKEW_SECS, "Request has expired"), (SKEW_SECS, "RequestTimeTooSkewed")] {
             let response = list_buckets(ahead).expect(403);
             assert!(String::from_utf8_lossy(&response.body).contains(error), "node {node}: {response}");

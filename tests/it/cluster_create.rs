@@ -30,8 +30,7 @@ fn wait_until_usable(cluster: &TestCluster) {
     cluster.wait_all_ready();
     wait_for("a linearizable write to succeed", || {
         assert!(!has_majority_loss(cluster));
-        let response = cluster.http(0).put("/v1/kv/t.cas/k", None, b"v");
-        if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
+        cluster.http(0).put("/v1/kv/t.cas/k", None, b"v").check_status(200)
     });
 }
 

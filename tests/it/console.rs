@@ -363,8 +363,7 @@ fn no_request_leaves_the_origin() {
     cluster.wait_ready(&[0, 1, 2]);
     fill(&cluster);
     // The moves wait a minute for the stopped owner.
-    cluster.nodes[2].signal(Signal::TERM);
-    cluster.nodes[2].wait();
+    cluster.nodes[2].terminate();
     let change = format!("cluster change --admin ops --timeout 2s --add n4={}", cluster.address(3));
     let run = |line: &str| cluster.quorate().args(line.split_whitespace()).run().expect_code(0).text();
     run(&format!("{change} --commit {}", run(&change).split("--commit ").nth(1).unwrap()));

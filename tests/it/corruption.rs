@@ -49,8 +49,7 @@ fn assert_intact_via(http: &HttpClient) {
 }
 
 pub(crate) fn stop(cluster: &mut TestCluster, node: usize) {
-    cluster.nodes[node].signal(Signal::TERM);
-    assert_eq!(cluster.nodes[node].wait().code(), Some(0), "{}", cluster.nodes[node].log());
+    cluster.nodes[node].stop_cleanly();
 }
 
 #[test]
@@ -100,10 +99,7 @@ fn corrupt_sst_files_are_never_served_and_are_salvaged_without_a_restart() {
     assert_intact(&cluster);
 
     // After the repair, n2 has all items again, so the cluster tolerates the loss of another node.
-    wait_for("n2 is verified again", || {
-        let status = cluster.status(1);
-        if status["node"]["unverified"] == false { Ok(()) } else { Err(status.to_string()) }
-    });
+    cluster.wait_for_status(1, "n2 is verified again", |status| status["node"]["unverified"] == false);
     cluster.wait_all_ready();
     cluster.nodes[0].kill();
     for http in [cluster.http(1), cluster.http(2)] {
@@ -187,8 +183,7 @@ fn flipped_bit_and_a_restart_cost_no_quorum_while_another_node_is_down() {
     wait_for_rows(&cluster.http(1), 2);
     for key in 0..32 {
         wait_for("an unrelated linearizable item is readable", || {
-            let response = cluster.http(1).get(&item_path("names.cas", &key.to_string()));
-            if response.status == 404 { Ok(()) } else { Err(response.to_string()) }
+            cluster.http(1).get(&item_path("names.cas", &key.to_string())).check_status(404)
         });
     }
 }
@@ -537,10 +532,7 @@ fn running_node_replaces_corrupt_hints_and_feed_logs_under_a_watch() {
     watcher.stop(Signal::TERM);
     stop(&mut cluster, 2);
     write(&cluster, 0..100);
-    wait_for("n1 has several blocks of key hints", || {
-        let hints = cluster.http(0).metric("quorate_hints_pending");
-        if hints >= 50.0 { Ok(()) } else { Err(hints.to_string()) }
-    });
+    cluster.http(0).wait_for_metric("quorate_hints_pending", |hints| hints >= 50.0);
     stop(&mut cluster, 0);
     let files = ["hints", "feed"].map(|family| table_files(&cluster.path("n1/rocksdb"), family)).concat();
     cluster.start_node(0);

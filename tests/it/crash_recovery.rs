@@ -1,9 +1,8 @@
 //! Tests of crashes and restarts. Acknowledged writes survive, and requests that miss their quorum report a failure.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use bytes::Bytes;
 use quorate_client::Client;
@@ -11,33 +10,11 @@ use quorate_protocol::types::Address;
 use quorate_transport::settings::IDLE_TIMEOUT;
 use tokio::task::JoinSet;
 
+use crate::support::acknowledged::{Acknowledged, TABLE, assert_all_readable, write};
 use crate::support::cluster::{ClusterOptions, NAMES, TOKEN, TestCluster, runtime};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
 use crate::wait_for;
-
-const TABLE: &str = "kept";
-
-/// The acknowledged writes, as a map from key to value.
-type Acknowledged = BTreeMap<String, String>;
-
-/// Writes items through one node, asserts that each is acknowledged and records it in `acked`.
-fn write(http: &HttpClient, keys: impl Iterator<Item = usize>, acked: &mut Acknowledged) {
-    for key in keys {
-        let (key, value) = (format!("key {key}"), format!("value {key} by {}", http.address));
-        http.put(&item_path(TABLE, &key), None, value.as_bytes()).expect(200);
-        acked.insert(key, value);
-    }
-}
-
-/// Asserts that reads through one node return every acknowledged value without siblings.
-fn assert_all_readable(http: &HttpClient, acked: &Acknowledged) {
-    for (key, value) in acked {
-        let response = http.get(&item_path(TABLE, key)).expect(200);
-        assert_eq!(String::from_utf8_lossy(&response.body), *value, "{key} of {} at {}", acked.len(), http.address);
-        assert_eq!(response.header("quorate-versions"), Some("1"), "{key} at {}", http.address);
-    }
-}
 
 #[test]
 #[ignore = "system"]
@@ -236,10 +213,7 @@ fn sigterm_completes_in_flight_requests_and_exits_cleanly() {
                 })
             })
             .collect();
-        wait_for("writes are acknowledged", || {
-            let puts = http.metric("quorate_requests_total");
-            if puts >= 200.0 { Ok(()) } else { Err(format!("{puts} requests")) }
-        });
+        http.wait_for_metric("quorate_requests_total", |puts| puts >= 200.0);
         cluster.nodes[0].signal(Signal::TERM);
         writers.into_iter().map(|writer| writer.join().expect("a writer thread panicked")).collect()
     });
@@ -285,8 +259,7 @@ fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
     cluster.start_node(1);
     cluster.wait_all_ready();
 
-    cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
+    cluster.kill_and_wipe(2);
     cluster.start_node(2);
     assert_eq!(cluster.status(2)["node"]["role"], "waiting");
     cluster.http(2).get("/readyz").expect_error(503, "not_ready", &["quorate cluster create"]);
@@ -299,10 +272,7 @@ fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
     assert_eq!(cluster.status(2)["layout"], layout);
     cluster.wait_connected(&[0, 1, 2]);
     // n3 counts toward read quorums only after anti-entropy has restored its data from the other owners.
-    wait_for("n3 is restored", || {
-        let status = cluster.status(2);
-        if status["node"]["unverified"] == false { Ok(()) } else { Err(status.to_string()) }
-    });
+    cluster.wait_for_status(2, "n3 is restored", |status| status["node"]["unverified"] == false);
     for http in cluster.http_clients() {
         assert_all_readable(&http, &acked);
     }
@@ -313,8 +283,7 @@ fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
     }
     // n3 remains verified after a restart.
     cluster.start_node(0);
-    cluster.nodes[2].kill();
-    cluster.start_node(2);
+    cluster.kill_and_restart(2);
     cluster.wait_all_ready();
     cluster.wait_all_writable();
     let log = cluster.nodes[2].log();
@@ -331,8 +300,7 @@ fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
 fn node_with_a_new_disk_connects_before_old_connections_time_out() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let killed = Instant::now();
-    cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
+    cluster.kill_and_wipe(2);
     cluster.start_node(2);
     cluster.create().expect_code(0);
     let started = killed.elapsed();

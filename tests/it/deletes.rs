@@ -62,10 +62,7 @@ pub(crate) fn wait_until_purged(cluster: &TestCluster) {
 }
 
 fn wait_until_zero(cluster: &TestCluster, node: usize, metric: &str) {
-    wait_for(&format!("{metric} is zero"), || {
-        let value = cluster.http(node).metric(metric);
-        if value == 0.0 { Ok(()) } else { Err(value.to_string()) }
-    });
+    cluster.http(node).wait_for_metric(metric, |value| value == 0.0);
 }
 
 /// Repeats a strict read of [`ITEM`] from `r` owners until the status is not 5xx, and returns that response.
@@ -232,9 +229,8 @@ fn stale_directory_stops_its_node_until_the_loss_is_accepted() {
     };
     assert_refused(&mut cluster, "empty the directory");
     read(&cluster, 0, 2).expect(404);
-    wait_for("n3 holds the horizon back", || {
-        let blockers = cluster.status(0)["node"]["purge"]["blocked_by"].to_string();
-        if blockers.contains("n3") { Ok(()) } else { Err(blockers) }
+    cluster.wait_for_status(0, "n3 holds the horizon back", |status| {
+        status["node"]["purge"]["blocked_by"].to_string().contains("n3")
     });
     stop(&mut cluster, 1);
     assert_refused(&mut cluster, "last copy of some items (unreachable or unverified: n2)");

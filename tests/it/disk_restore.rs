@@ -1,9 +1,8 @@
 //! Tests of data directories that were rolled back (by a restored backup, a power loss or a volume snapshot) or cloned.
 //! Such a directory looks intact but may lack acknowledged writes.
 
-use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_protocol::formats::FormatLevel;
@@ -11,21 +10,17 @@ use quorate_protocol::types::Durability;
 use quorate_storage::{Store, StoreOptions};
 
 use crate::rebalance::{change, cluster_command};
+use crate::support::acknowledged::{Acknowledged, TABLE, assert_all_readable};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::{Process, Signal};
 use crate::wait_for;
-
-const TABLE: &str = "disks";
 
 /// Part of the line that a node logs when a peer reports that its disk was rolled back.
 const ROLLBACK_LOG: &str = "rolled back to an older copy; this node does not count toward read quorums";
 
 /// Part of the line that a node logs when it detects at startup that its data directory is a copy.
 const COPIED_DIRECTORY_LOG: &str = "the data directory may be an older copy";
-
-/// The acknowledged writes, as a map from key to value.
-type Acknowledged = BTreeMap<String, String>;
 
 /// Writes items with W = 3 and records them in `acked`.
 fn write(http: &HttpClient, keys: std::ops::Range<usize>, acked: &mut Acknowledged) {
@@ -48,14 +43,6 @@ fn write_one(http: &HttpClient, key: usize, copies: usize, acked: &mut Acknowled
         Err(response.to_string())
     });
     acked.insert(key, value);
-}
-
-fn assert_all_readable(http: &HttpClient, acked: &Acknowledged) {
-    for (key, value) in acked {
-        let response = http.get(&item_path(TABLE, key)).expect(200);
-        assert_eq!(String::from_utf8_lossy(&response.body), *value, "{key} of {} at {}", acked.len(), http.address);
-        assert_eq!(response.header("quorate-versions"), Some("1"), "{key} at {}", http.address);
-    }
 }
 
 /// Copies a directory recursively. File locks held on the source do not apply to the copy.
@@ -81,16 +68,11 @@ fn snapshot(cluster: &mut TestCluster, node: usize, from: &str, to: &str) {
 /// Restores n3 from `n3.old` and asserts that the rollback is detected and repaired. If it went undetected, n3 and a
 /// replica that missed a write could form a read quorum that returns "not found".
 fn assert_detected_and_repaired(cluster: &mut TestCluster, acked: &Acknowledged) {
-    cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
+    cluster.kill_and_wipe(2);
     copy(&cluster.path("n3.old"), &cluster.path("n3"));
     cluster.start_node(2);
     cluster.nodes[2].wait_for_log(COPIED_DIRECTORY_LOG);
-    wait_for("n3 is verified again", || {
-        let status = cluster.status(2);
-        let verified = status["node"]["unverified"] == false;
-        if verified { Ok(()) } else { Err(status.to_string()) }
-    });
+    cluster.wait_for_status(2, "n3 is verified again", |status| status["node"]["unverified"] == false);
     cluster.wait_all_ready();
     // n3 has recovered the writes that it acknowledged after the snapshot, so another node can fail.
     cluster.nodes[0].kill();
@@ -100,8 +82,7 @@ fn assert_detected_and_repaired(cluster: &mut TestCluster, acked: &Acknowledged)
     cluster.start_node(0);
     cluster.wait_all_ready();
     // The repair is persistent: the next start reports no rollback.
-    cluster.nodes[2].kill();
-    cluster.start_node(2);
+    cluster.kill_and_restart(2);
     cluster.wait_all_ready();
     assert!(!cluster.nodes[2].log().contains("older copy"), "{}", cluster.nodes[2].log());
     assert_all_readable(&cluster.http(2), acked);
@@ -127,8 +108,7 @@ fn rolled_back_disk_is_detected_and_repaired_before_it_counts() {
     fs::remove_dir_all(cluster.path("n3.old")).expect("failed to remove the snapshot");
     snapshot(&mut cluster, 2, "n3", "n3.old");
     cluster.wait_all_ready();
-    cluster.nodes[2].kill();
-    cluster.start_node(2);
+    cluster.kill_and_restart(2);
     cluster.wait_all_ready();
     write(&cluster.http(1), 1000..1040, &mut acked);
     assert_detected_and_repaired(&mut cluster, &acked);
@@ -140,8 +120,7 @@ fn second_process_on_a_cloned_disk_is_rejected_with_a_reason() {
     let mut acked = Acknowledged::new();
     write(&cluster.http(0), 0..20, &mut acked);
     // Both processes start from the same state, so they have the same boot generation.
-    cluster.nodes[1].signal(Signal::TERM);
-    assert_eq!(cluster.nodes[1].wait().code(), Some(0), "{}", cluster.nodes[1].log());
+    cluster.nodes[1].stop_cleanly();
     copy(&cluster.path("n2"), &cluster.path("clone"));
     cluster.start_node(1);
     cluster.wait_all_ready();
@@ -402,23 +381,28 @@ fn power_loss_without_fsync_is_detected_after_switching_to_sync() {
     assert_no_false_misses_until_n2_returns(&mut cluster, &acked);
 }
 
-/// Simulates a reboot of the machine by overwriting the kernel boot ID stored in a stopped node's data directory.
-fn forget_kernel_boot(directory: &Path) {
+/// Opens the data directory of a stopped node.
+pub(crate) fn open_store(path: PathBuf, durability: Durability) -> Store {
     let options = StoreOptions {
-        path: directory.to_owned(),
+        path,
         chunk_dir: None,
         accept_lost_chunks: false,
         supported_level: FormatLevel::LATEST,
         block_cache_bytes: 8 << 20,
         item_cache_bytes: 1 << 20,
         write_buffer_bytes: 16 << 20,
-        durability: Durability::Os,
+        durability,
         interval: Duration::from_secs(1),
         read_threads: 1,
         compaction_threads: 1,
         table_files_max: None,
     };
-    let store = Store::open(options).expect("failed to open the store");
+    Store::open(options).expect("failed to open the store")
+}
+
+/// Simulates a reboot of the machine by overwriting the kernel boot ID stored in a stopped node's data directory.
+fn forget_kernel_boot(directory: &Path) {
+    let store = open_store(directory.to_owned(), Durability::Os);
     store.meta().put_record("kernel-boot", b"another").expect("failed to write the kernel boot ID");
     store.close().expect("failed to close the store");
 }
@@ -431,13 +415,11 @@ fn restarted_nodes_do_not_wait_for_a_dead_node() {
     write(&cluster.http(0), 0..20, &mut acked);
     cluster.nodes[1].kill();
     // Restart one node, after a clean shutdown and after a crash.
-    cluster.nodes[2].signal(Signal::TERM);
-    assert_eq!(cluster.nodes[2].wait().code(), Some(0), "{}", cluster.nodes[2].log());
+    cluster.nodes[2].stop_cleanly();
     cluster.start_node(2);
     cluster.wait_ready(&[0, 2]);
     assert_all_readable(&cluster.http(2), &acked);
-    cluster.nodes[2].kill();
-    cluster.start_node(2);
+    cluster.kill_and_restart(2);
     cluster.wait_ready(&[0, 2]);
     assert_all_readable(&cluster.http(0), &acked);
     // Restart both remaining nodes together.

@@ -235,8 +235,7 @@ fn logs_stay_within_their_limit_and_refuse_no_write() {
     runtime.block_on(watch.next()).unwrap();
     let key = format!("{:500}{:500}", 0, 0);
     wait_for("the full node acknowledges a delete", || {
-        let response = cluster.http(1).request("DELETE", &format!("{}?w=3", item_path("carts", &key)), &[], &[]);
-        if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
+        cluster.http(1).request("DELETE", &format!("{}?w=3", item_path("carts", &key)), &[], &[]).check_status(200)
     });
     assert_eq!(runtime.block_on(next_change(&mut watch)).unwrap().key(), &key);
 }

@@ -11,7 +11,7 @@ use crate::support::backup::{Repository, Site, files_below};
 use crate::support::cluster::{ClusterOptions, TestCluster, change_mode, path_string, runtime};
 use crate::support::command::{CliCommand, shell};
 use crate::support::http::item_path;
-use crate::support::process::{PROGRAM, Signal};
+use crate::support::process::PROGRAM;
 use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
 use crate::support::raw_frames::{RawConnection, frame};
 use crate::wait_for;
@@ -152,8 +152,7 @@ fn corrupt_database_error_gives_recovery_steps_that_work() {
     for key in 0..50 {
         cluster.http(1).put(&format!("{}?w=3", item_path("kept", &key.to_string())), None, b"value").expect(200);
     }
-    cluster.nodes[0].signal(Signal::TERM);
-    assert_eq!(cluster.nodes[0].wait().code(), Some(0));
+    cluster.nodes[0].stop_cleanly();
     let current = cluster.path("n1/rocksdb/CURRENT");
     let original = fs::read(&current).expect("read RocksDB's CURRENT file");
     let start = || CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "n1.toml"]).run();

@@ -14,7 +14,6 @@ use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
 use crate::support::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
 use crate::support::http::HttpClient;
-use crate::support::process::Signal;
 use crate::wait_for_slowly;
 
 const TWO_ZONES: &[FindingKind] = &[FailureTolerance, ZoneFailureNotSurvived, TooFewPartitions, NoBackup];
@@ -142,8 +141,7 @@ fn remove_data(cluster: &TestCluster, node: usize) {
 }
 
 fn restart_with_shards(cluster: &mut TestCluster, node: usize, shards: &str) {
-    cluster.nodes[node].signal(Signal::TERM);
-    cluster.nodes[node].wait();
+    cluster.nodes[node].terminate();
     cluster.nodes[node].set_env("QUORATE_SHARDS", shards);
     cluster.start_node(node);
 }
@@ -245,8 +243,7 @@ fn expiring_certificates_and_other_neglect_are_reported() {
     cluster.nodes[1].set_env("QUORATE_SEEDS", "absent.invalid:7400");
     set_clock(&mut cluster, 2, 3_600);
     for node in 1..3 {
-        cluster.nodes[node].signal(Signal::TERM);
-        cluster.nodes[node].wait();
+        cluster.nodes[node].terminate();
         cluster.start_node(node);
     }
     fs::write(cluster.path("certs/n1.crt"), "not a certificate").unwrap();

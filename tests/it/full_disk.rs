@@ -142,8 +142,7 @@ fn full_disk_forwards_puts_and_serves_reads_and_deletes() {
     other.put(&item_path("full", "through another"), None, b"fine").expect(200);
 
     // The node restarts normally with a nearly full disk.
-    cluster.nodes[0].kill();
-    cluster.start_node(0);
+    cluster.kill_and_restart(0);
     cluster.wait_connected(&[0, 1, 2]);
     full.put(&item_path("full", "more"), None, b"more").expect(200);
     assert_eq!(full.get(&item_path("full", "early")).expect(200).body, b"early");
@@ -232,8 +231,7 @@ fn full_cluster_stores_as_much_again_after_each_table_drop() {
 /// Restarts all nodes, and waits until they are connected.
 fn restart(cluster: &mut TestCluster) {
     for node in 0..NAMES.len() {
-        cluster.nodes[node].kill();
-        cluster.start_node(node);
+        cluster.kill_and_restart(node);
     }
     cluster.wait_connected(&[0, 1, 2]);
 }
@@ -248,10 +246,7 @@ fn raise_reserves(cluster: &mut TestCluster) {
     }
     restart(cluster);
     for http in cluster.http_clients() {
-        wait_for("the node rejects values", || {
-            let response = http.put(&item_path("t", "k"), None, b"v");
-            if response.status == 507 { Ok(()) } else { Err(response.to_string()) }
-        });
+        wait_for("the node rejects values", || http.put(&item_path("t", "k"), None, b"v").check_status(507));
     }
 }
 
@@ -262,9 +257,7 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
     let mut cluster = cluster_on(&[&disk; 3]);
     let name = format!("photos/{}", "n".repeat(1_024));
     cluster.put_object(&name, &value(0)).unwrap();
-    let address = cluster.s3_address(0).to_string();
-    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", address);
-    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.enable_s3(0);
     let s3 = s3_client(&cluster, "app");
     raise_reserves(&mut cluster);
     let rejected = cluster.http(0).put(&item_path("t", "k"), None, b"v");
@@ -291,9 +284,7 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
 fn s3_frees_the_space_of_objects_versions_uploads_and_buckets_when_every_disk_is_full() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk; 3]);
-    let address = cluster.s3_address(0).to_string();
-    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", address);
-    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.enable_s3(0);
     cluster.access("grant app admin bucket:*").expect_code(0);
     let s3 = s3_client(&cluster, "app");
     restart(&mut cluster);

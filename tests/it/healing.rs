@@ -314,8 +314,7 @@ fn restarts_and_guards_start_no_move() {
     let Some(disk) = SmallDisk::mount_with("size=1g") else { return };
     let mut site = five_nodes(&disk);
     for node in 0..5 {
-        site.cluster.nodes[node].kill();
-        site.cluster.start_node(node);
+        site.cluster.kill_and_restart(node);
         site.cluster.wait_all_ready();
     }
     let wait_for_guard = |site: &Site, guard: &str| {

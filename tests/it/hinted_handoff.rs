@@ -3,12 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::support::acknowledged::{TABLE, write};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
-use crate::support::process::Signal;
 use crate::{wait_for, wait_for_slowly};
-
-const TABLE: &str = "handoff";
 
 /// Returns the value of the metric series `name`, which must include any labels.
 fn metric_value(http: &HttpClient, name: &str) -> Option<f64> {
@@ -29,14 +27,6 @@ fn member_states(cluster: &TestCluster) -> [String; 4] {
         let member = members.iter().find(|member| member["name"] == name);
         member.and_then(|member| member["liveness"].as_str()).unwrap_or("unknown").to_owned()
     })
-}
-
-fn write(http: &HttpClient, keys: std::ops::Range<usize>, acked: &mut BTreeMap<String, String>) {
-    for key in keys {
-        let (key, value) = (format!("key {key}"), format!("value {key} by {}", http.address));
-        http.put(&item_path(TABLE, &key), None, value.as_bytes()).expect(200);
-        acked.insert(key, value);
-    }
 }
 
 #[test]
@@ -119,27 +109,21 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
 fn key_hints_survive_a_crash_and_repair_a_restarted_node_without_anti_entropy() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let wait_for_pending = |cluster: &TestCluster, expected: f64| {
-        wait_for("n1 has the expected number of key hints", || {
-            let pending = cluster.http(0).metric("quorate_hints_pending{kind=\"key\"}");
-            if pending.total_cmp(&expected).is_eq() { Ok(()) } else { Err(format!("{pending} of {expected}")) }
-        });
+        cluster
+            .http(0)
+            .wait_for_metric("quorate_hints_pending{kind=\"key\"}", |pending| pending.total_cmp(&expected).is_eq());
     };
-    cluster.nodes[2].signal(Signal::TERM);
-    cluster.nodes[2].wait();
+    cluster.nodes[2].terminate();
     write(&cluster.http(0), 0..100, &mut BTreeMap::new());
     wait_for_pending(&cluster, 100.0);
     let export = cluster.quorate().args(["export"]).run().expect_code(0);
     assert!(!export.stderr.contains("hint"), "{}", export.stderr);
 
-    cluster.nodes[0].kill();
-    cluster.start_node(0);
+    cluster.kill_and_restart(0);
     cluster.wait_ready(&[0, 1]);
     write(&cluster.http(0), 50..150, &mut BTreeMap::new());
     wait_for_pending(&cluster, 150.0);
-    wait_for("the status shows the key hints", || {
-        let status = cluster.status(0);
-        if status["node"]["key_hints"] == 150 { Ok(()) } else { Err(status.to_string()) }
-    });
+    cluster.wait_for_status(0, "the status shows the key hints", |status| status["node"]["key_hints"] == 150);
 
     cluster.start_node(2);
     cluster.wait_all_ready();

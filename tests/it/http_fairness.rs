@@ -4,9 +4,6 @@
 use std::io::ErrorKind::WouldBlock;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use quorate_bench::cluster::PortBlock;
@@ -14,6 +11,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, path_string};
 use crate::support::command::{CliCommand, shell};
+use crate::support::flood::Flood;
 use crate::support::http::item_path;
 use crate::support::process::{Process, Signal};
 use crate::{wait_for, wait_for_within};
@@ -222,53 +220,15 @@ fn stalled_uploads_do_not_block_other_writes() {
     });
 }
 
-/// A background thread that repeats an action on many connections until dropped.
-struct ConnectionFlood {
-    stop: Arc<AtomicBool>,
-    /// Number of responses received.
-    responses: Arc<AtomicUsize>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl ConnectionFlood {
-    /// Calls `action` on each of `size` connections once per `pause`. `action` returns whether it received a response.
-    fn start(
-        size: usize,
-        pause: Duration,
-        mut action: impl FnMut(&mut Option<TcpStream>) -> bool + Send + 'static,
-    ) -> Self {
-        raise_open_files_limit();
-        let (stop, responses) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let (shared, count) = (stop.clone(), responses.clone());
-        let thread = std::thread::spawn(move || {
-            let mut connections: Vec<Option<TcpStream>> = (0..size).map(|_| None).collect();
-            while !shared.load(Ordering::Relaxed) {
-                let started = Instant::now();
-                let responded = connections.iter_mut().map(|connection| usize::from(action(connection))).sum();
-                count.fetch_add(responded, Ordering::Relaxed);
-                // This sleep sets the send rate; it is not used for synchronization.
-                std::thread::sleep(pause.saturating_sub(started.elapsed()));
-            }
-        });
-        Self { stop, responses, thread: Some(thread) }
-    }
-
-    /// Waits until at least `times` responses have arrived.
-    fn wait_for_responses(&self, times: usize) {
-        wait_for("the flood receives responses", || {
-            let responses = self.responses.load(Ordering::Relaxed);
-            if responses >= times { Ok(()) } else { Err(format!("{responses} of {times} responses")) }
-        });
-    }
-}
-
-impl Drop for ConnectionFlood {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
-            eprintln!("the flood thread panicked");
-        }
-    }
+/// Calls `action` on each of `size` connections once per `pause`. `action` returns whether it received a response.
+fn flood_connections(
+    size: usize,
+    pause: Duration,
+    mut action: impl FnMut(&mut Option<TcpStream>) -> bool + Send + 'static,
+) -> Flood {
+    raise_open_files_limit();
+    let mut connections: Vec<Option<TcpStream>> = (0..size).map(|_| None).collect();
+    Flood::start(pause, move || connections.iter_mut().map(|connection| usize::from(action(connection))).sum())
 }
 
 fn connect_nonblocking(address: SocketAddr) -> Option<TcpStream> {
@@ -298,7 +258,7 @@ fn node_stays_reachable_during_a_flood_of_metrics_requests() {
     const FLOOD_DURATION: Duration = Duration::from_secs(12);
     let mut cluster = start(ClusterOptions::DEFAULT_RING);
     let address = cluster.ports.http(0);
-    let connections = ConnectionFlood::start(200, Duration::from_millis(100), move |connection| {
+    let connections = flood_connections(200, Duration::from_millis(100), move |connection| {
         let stream = match connection {
             Some(stream) => stream,
             None => match connect_nonblocking(address) {
@@ -316,7 +276,7 @@ fn node_stays_reachable_during_a_flood_of_metrics_requests() {
         }
         responded
     });
-    connections.wait_for_responses(200);
+    connections.wait_for_count(200);
     let (started, mut slowest, mut written) = (Instant::now(), Duration::ZERO, 0);
     while started.elapsed() < FLOOD_DURATION {
         let sent = Instant::now();
@@ -326,7 +286,7 @@ fn node_stays_reachable_during_a_flood_of_metrics_requests() {
         written += 2;
         slowest = slowest.max(sent.elapsed());
     }
-    let responses = connections.responses.load(Ordering::Relaxed);
+    let responses = connections.count();
     println!("{responses} scrapes during {written} writes; the slowest pair of writes took {slowest:?}");
     for other in [1, 2] {
         let log = cluster.nodes[other].log();
@@ -350,7 +310,7 @@ fn slow_uploads_of_one_client_do_not_block_other_writes() {
     let added = cluster.access("token add slow --json").expect_code(0).json();
     let token = added["token"].as_str().expect("expected a string").to_owned();
     // 16 KiB every 210 ms is 78 kB/s.
-    let connections = ConnectionFlood::start(400, Duration::from_millis(210), move |connection| {
+    let connections = flood_connections(400, Duration::from_millis(210), move |connection| {
         let Some(stream) = connection else {
             *connection = connect_nonblocking(address);
             if let Some(stream) = connection {
@@ -367,7 +327,7 @@ fn slow_uploads_of_one_client_do_not_block_other_writes() {
         is_finished
     });
     // The first rejection shows that the client has exhausted its quota.
-    connections.wait_for_responses(1);
+    connections.wait_for_count(1);
     let (mut slowest, mut failures) = (Duration::ZERO, Vec::new());
     for number in 0..10 {
         let started = Instant::now();

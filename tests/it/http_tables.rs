@@ -52,10 +52,7 @@ fn http_administers_tables_like_the_command_line() {
     let token = add_token(&cluster, "owner")[1].clone();
     let nodes: Vec<_> = cluster.http_clients().into_iter().map(|http| http.with_token(Some(&token))).collect();
     for http in &nodes {
-        wait_for("the token is known", || {
-            let response = http.get("/v1/tables/carts");
-            if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
-        });
+        wait_for("the token is known", || http.get("/v1/tables/carts").check_status(200));
     }
     let owner = &nodes[0];
     let table = "/v1/tables/carts";

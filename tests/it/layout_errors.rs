@@ -63,8 +63,7 @@ fn node_of_another_cluster_is_added_after_its_disk_was_emptied() {
     let rejected = cluster_command(&cluster, &["change", "--add", &fourth]).expect_code(1);
     rejected.expect_stderr(&["nothing was changed", "belongs to another cluster", "empty its data directory"]);
     assert!(progress(&cluster)["layout"].as_str().is_some_and(|layout| layout.starts_with("1-")));
-    cluster.nodes[3].kill();
-    fs::remove_dir_all(cluster.path("n4")).expect("remove the data directory");
+    cluster.kill_and_wipe(3);
     cluster.start_node(3);
     change(&cluster, &["--add", &fourth]);
     wait_until_done(&cluster);
@@ -116,8 +115,7 @@ fn replaced_disk_receives_the_current_layout_after_an_undo() {
     wait_until_done(&cluster);
     cluster_command(&cluster, &["undo"]).expect_code(0);
     wait_until_done(&cluster);
-    cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("remove the data directory");
+    cluster.kill_and_wipe(2);
     cluster.start_node(2);
     let output = cluster.create_with_nodes(3, &[]).expect_code(0).text();
     assert!(output.contains("layout 3-") && !output.contains("cert client"), "{output}");

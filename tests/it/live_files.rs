@@ -17,8 +17,7 @@ impl SingleNode {
         let cluster = TestCluster::start(ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::DURABLE });
         let mut node = Self { cluster, acknowledged: Vec::new() };
         assert!(node.put());
-        node.cluster.nodes[0].signal(Signal::TERM);
-        assert!(node.cluster.nodes[0].wait().success());
+        node.cluster.nodes[0].stop_cleanly();
         node.restart();
         node
     }
@@ -102,6 +101,5 @@ fn deletions_by_rocksdb_and_of_unneeded_files_stop_no_node() {
         assert!(node.put());
         node.cluster.command("admin.toml").args(["compact", "n1"]).run().expect_code(0);
     }
-    node.cluster.nodes[0].signal(Signal::TERM);
-    assert!(node.cluster.nodes[0].wait().success());
+    node.cluster.nodes[0].stop_cleanly();
 }

@@ -90,10 +90,7 @@ fn waiter_follows_one_feed_log_and_survives_the_kill_of_its_node() {
     holder.signal(Signal::TERM);
     assert_eq!((holder.wait().code(), waiter.wait().code()), (Some(0), Some(0)));
     // The poll was at the shard that has the item.
-    wait_for("the node has served the release", || {
-        let served = cluster.http(followed).metric("quorate_feed_entries_served_total");
-        if served > 0.0 { Ok(()) } else { Err("no entry".to_owned()) }
-    });
+    cluster.http(followed).wait_for_metric("quorate_feed_entries_served_total", |served| served > 0.0);
 }
 
 #[test]

@@ -7,7 +7,6 @@ use crate::findings::{LOST_CHUNK, wait_for_agreement};
 use crate::formats::admin;
 use crate::rebalance::{change, progress};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
-use crate::support::process::Signal;
 use crate::{wait_for, wait_for_slowly};
 
 fn wait_for_success(cluster: &TestCluster, line: &str) {
@@ -70,8 +69,7 @@ fn object_without_an_intact_chunk_is_named_until_the_loss_is_accepted() {
     assert!((0..3).any(|node| cluster.http(node).metric("quorate_lost_items") > 0.0));
 
     for node in 0..3 {
-        cluster.nodes[node].signal(Signal::TERM);
-        cluster.nodes[node].wait();
+        cluster.nodes[node].terminate();
     }
     (0..4).for_each(|node| cluster.start_node(node));
     cluster.wait_ready(&[0, 1, 2]);

@@ -43,8 +43,7 @@ fn trees_are_recovered_after_a_crash() {
     assert!(approx_eq(loaded, 0.0) && approx_eq(built, PARTITIONS), "{loaded} loaded, {built} built by a new node");
 
     write(&cluster, "first");
-    cluster.nodes[1].kill();
-    cluster.start_node(1);
+    cluster.kill_and_restart(1);
     cluster.wait_all_ready();
     let (loaded, built) = wait_for_trees(&cluster, 1);
     assert!(approx_eq(loaded, PARTITIONS) && approx_eq(built, 0.0), "{loaded} loaded, {built} built after a crash");

@@ -319,10 +319,7 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
     let mut writers: Vec<RawConnection> =
         sending.collect::<Vec<_>>().into_iter().map(|task| runtime.block_on(task).expect("join the task")).collect();
     // The first rejection shows that the writers have exhausted their quota.
-    wait_for("the writers are rejected", || {
-        let rejected = http.metric("quorate_requests_rejected_total");
-        if rejected > 0.0 { Ok(()) } else { Err(format!("{rejected} rejected")) }
-    });
+    http.wait_for_metric("quorate_requests_rejected_total", |rejected| rejected > 0.0);
     // Other principals are unaffected, over both HTTP and QUIC.
     reports.get(&format!("{}?quorum=strict&r=1", item_path("flood", "kept"))).expect(200);
     let ops = cluster.credentials("ops");
@@ -341,8 +338,7 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
     }
     (1..3).for_each(|node| cluster.nodes[node].signal(Signal::CONT));
     wait_for("writes are accepted again", || {
-        let response = http.try_request("PUT", &item_path("flood", "recovered"), &[], b"other")?;
-        if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
+        http.try_request("PUT", &item_path("flood", "recovered"), &[], b"other")?.check_status(200)
     });
     drop(writers);
     cluster.assert_running(&[0, 1, 2]);

@@ -41,10 +41,7 @@ fn blocked_or_closed_log_only_drops_lines() {
     cluster.wait_all_ready();
 
     drop(pipe);
-    wait_for("dropped lines are counted", || {
-        let dropped = cluster.http(0).metric("quorate_log_lines_dropped_total");
-        if dropped > 0.0 { Ok(()) } else { Err("none".to_owned()) }
-    });
+    cluster.http(0).wait_for_metric("quorate_log_lines_dropped_total", |dropped| dropped > 0.0);
     cluster.http(0).put(&item_path("kept", "key"), None, b"value").expect(200);
 
     let mut pipe = open_fifo(&cluster, "pipe", OFlags::RDWR);
@@ -57,8 +54,7 @@ fn blocked_or_closed_log_only_drops_lines() {
     });
 
     fill(&mut pipe);
-    cluster.nodes[0].signal(Signal::TERM);
-    assert!(cluster.nodes[0].wait().success());
+    cluster.nodes[0].stop_cleanly();
 }
 
 /// The test runs itself in a child process for each fault.

@@ -2,17 +2,14 @@
 //! members.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use quorate_pki::Credentials;
 use quorate_protocol::wire::Kind;
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::flood::Flood;
 use crate::support::raw_frames::{RawConnection, client_endpoint, frame, initial_packets};
-use crate::wait_for;
 
 /// Maximum number of connection attempts, which exceeds a port's connection limit.
 const CONNECTION_ATTEMPTS: usize = 2_100;
@@ -48,8 +45,7 @@ fn member_reconnects_while_a_client_exhausts_its_connection_quota() {
     let app = cluster.credentials("app");
     let groups = ports.map(|address| runtime.block_on(connect_until_rejected(&app, address)));
     println!("accepted {:?} connections from one client", groups.each_ref().map(|(accepted, _)| accepted.len()));
-    cluster.nodes[2].kill();
-    cluster.start_node(2);
+    cluster.kill_and_restart(2);
     cluster.wait_all_ready();
     for (_, rejected) in &groups {
         for needle in ["client app has", "at most as many as remain free", "different names"] {
@@ -65,51 +61,17 @@ fn member_reconnects_while_a_client_exhausts_its_connection_quota() {
     cluster.assert_running(&[0, 1, 2]);
 }
 
-/// A background thread that replays packets of unauthenticated peers until dropped.
-struct Flood {
-    stop: Arc<AtomicBool>,
-    sent: Arc<AtomicUsize>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Flood {
-    /// Starts sending 2,500 packets per second, alternating between `ports`.
-    fn start(packets: Vec<Vec<u8>>, ports: [SocketAddr; 2]) -> Self {
-        const BATCH_SIZE: usize = 10;
-        const SEND_INTERVAL: Duration = Duration::from_millis(4);
-        let (stop, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let (shared, count) = (stop.clone(), sent.clone());
-        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind a UDP socket");
-        let thread = std::thread::spawn(move || {
-            let mut next = packets.iter().zip(ports.iter().cycle()).cycle();
-            while !shared.load(Ordering::Relaxed) {
-                for (packet, port) in next.by_ref().take(BATCH_SIZE) {
-                    socket.send_to(packet, port).expect("send a packet");
-                }
-                count.fetch_add(BATCH_SIZE, Ordering::Relaxed);
-                // This sleep sets the send rate; it is not used for synchronization.
-                std::thread::sleep(SEND_INTERVAL);
-            }
-        });
-        Self { stop, sent, thread: Some(thread) }
-    }
-
-    /// Waits until at least `count` packets have been sent.
-    fn wait_for_sent(&self, count: usize) {
-        wait_for("the flood has sent enough packets", || {
-            let sent = self.sent.load(Ordering::Relaxed);
-            if sent >= count { Ok(()) } else { Err(format!("{sent} of {count}")) }
-        });
-    }
-}
-
-impl Drop for Flood {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
-            eprintln!("the flood thread panicked");
+/// Replays 2,500 packets of unauthenticated peers per second, alternating between `ports`.
+fn replay_packets(packets: Vec<Vec<u8>>, ports: [SocketAddr; 2]) -> Flood {
+    const BATCH_SIZE: usize = 10;
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind a UDP socket");
+    let mut numbers = 0..;
+    Flood::start(Duration::from_millis(4), move || {
+        for number in numbers.by_ref().take(BATCH_SIZE) {
+            socket.send_to(&packets[number % packets.len()], ports[number % 2]).expect("send a packet");
         }
-    }
+        BATCH_SIZE
+    })
 }
 
 #[test]
@@ -124,8 +86,8 @@ fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
     let app = cluster.credentials("app");
     let packets = runtime.block_on(initial_packets(&app, PACKETS));
     let lines_before = cluster.nodes[0].log().lines().count();
-    let flood = Flood::start(packets, ports);
-    flood.wait_for_sent(PACKETS);
+    let flood = replay_packets(packets, ports);
+    flood.wait_for_count(PACKETS);
     for number in 0..8 {
         for address in ports {
             let mut conn = runtime
@@ -136,12 +98,11 @@ fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
         }
     }
     // A restarted member can also connect.
-    cluster.nodes[2].kill();
-    cluster.start_node(2);
+    cluster.kill_and_restart(2);
     cluster.wait_all_ready();
-    flood.wait_for_sent(4 * PACKETS);
+    flood.wait_for_count(4 * PACKETS);
     let lines = cluster.nodes[0].log().lines().count() - lines_before;
-    let sent = flood.sent.load(Ordering::Relaxed);
+    let sent = flood.count();
     println!("{sent} unauthenticated packets, {lines} log lines");
     assert!(lines < sent / 100, "{lines} log lines for {sent} packets:\n{}", cluster.nodes[0].log());
     assert!(cluster.http(0).metric("quorate_handshakes_challenged_total") > 0.0);

@@ -96,8 +96,7 @@ fn interfaces_return_the_same_range_and_cursors_survive_restarts() {
     let found = list_via_client(&runtime, &client, |count| {
         if count % 80 == 40 {
             let node = count / 80 % 3;
-            cluster.nodes[node].kill();
-            cluster.start_node(node);
+            cluster.kill_and_restart(node);
             cluster.wait_all_ready();
         }
     });

@@ -38,8 +38,7 @@ fn single_node_is_ready_until_it_drains() {
     assert_eq!(http.get("/v1/kv/t/k").expect(200).header("connection"), Some("close"));
     probe(&[]).expect_code(1).expect_stderr(&["503", "shutting down"]);
     assert_eq!(probe(&["--live"]).expect_code(0).text(), "live\n");
-    cluster.nodes[0].signal(Signal::TERM);
-    assert!(cluster.nodes[0].wait().success());
+    cluster.nodes[0].stop_cleanly();
     probe(&[]).expect_code(1).expect_stderr(&["cannot get", "check that the node is running"]);
 }
 
@@ -127,8 +126,7 @@ fn rolling_restart_that_waits_for_readyz_fails_no_request() {
             cluster.nodes[node].signal(Signal::TERM);
             wait_for_readyz(&cluster.http(node), "shutting down");
             *backend.write().unwrap() = None;
-            cluster.nodes[node].signal(Signal::TERM);
-            assert!(cluster.nodes[node].wait().success());
+            cluster.nodes[node].stop_cleanly();
             cluster.nodes[node].start();
             wait_for_readyz(&cluster.http(node), "ready\n").expect(200);
             *backend.write().unwrap() = Some(cluster.http(node));
@@ -153,10 +151,7 @@ fn only_shards_that_share_partitions_are_connected() {
         cluster.nodes[1].set_env("QUORATE_SHARDS", shards);
         cluster.start_node(1);
         cluster.wait_all_ready();
-        wait_for("the node has these links and a control link, each way", || {
-            let count = cluster.http(0).metric("quorate_quic_connections");
-            if (count / 2.0 - links - 1.0).abs() < 0.1 { Ok(()) } else { Err(format!("{count} with {shards} shards")) }
-        });
+        cluster.http(0).wait_for_metric("quorate_quic_connections", |count| (count / 2.0 - links - 1.0).abs() < 0.1);
         for key in 0..20 {
             cluster.http(0).request("PUT", &format!("/v1/kv/t/{key}?quorum=strict"), &[], b"v").expect(200);
         }

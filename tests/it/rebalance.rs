@@ -200,16 +200,14 @@ fn grow_and_shrink(items: usize) {
         cluster.start_node(added);
         add(&cluster, added);
         wait_for_transfer(&cluster);
-        cluster.nodes[killed].kill();
-        cluster.start_node(killed);
+        cluster.kill_and_restart(killed);
         wait_for_rebalance(&cluster, &(0..=added).collect::<Vec<_>>());
     }
     let full = table_bytes(&cluster.path("n4"));
     for (removed, killed, left) in [(3, 2, &[0, 1, 2, 4][..]), (4, 1, &[0, 1, 2])] {
         change(&cluster, &["--remove", &format!("n{}", removed + 1)]);
         wait_for_transfer(&cluster);
-        cluster.nodes[killed].kill();
-        cluster.start_node(killed);
+        cluster.kill_and_restart(killed);
         wait_for_rebalance(&cluster, left);
         assert_eq!(cluster.nodes[removed].wait().code(), Some(0), "{}", cluster.nodes[removed].log());
         let output = cluster_command(&cluster, &["progress"]).expect_code(0).text();

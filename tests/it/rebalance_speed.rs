@@ -4,7 +4,6 @@
 //! The figures are not asserted. `make bench SUITE=moves` prints them, and `src/docs/reference/benchmarks.md`
 //! has the results for one machine.
 
-use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -110,8 +109,7 @@ fn measure_transfer_rate_and_request_latency() {
         writing.put(address(TABLE, key), noise(key)).sibling().send().await.expect("the write succeeds");
     });
 
-    cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("remove the data directory");
+    cluster.kill_and_wipe(2);
     cluster.start_node(2);
     cluster.create_with_nodes(3, &[]).expect_code(0);
     measure_transfer("a lost disk", &cluster, 2);

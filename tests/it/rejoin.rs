@@ -14,7 +14,6 @@ use crate::formats::admin;
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::process::Signal;
 use crate::support::raw_frames::RawConnection;
 use crate::{DEADLINE, wait_for};
 
@@ -55,8 +54,7 @@ fn create_with_ring(cluster: &TestCluster, node: usize, members: &[usize], param
 }
 
 pub(crate) fn restart_empty(cluster: &mut TestCluster, node: usize) {
-    cluster.nodes[node].kill();
-    fs::remove_dir_all(cluster.path(&format!("n{}", node + 1))).expect("failed to remove the data directory");
+    cluster.kill_and_wipe(node);
     cluster.start_node(node);
 }
 
@@ -68,8 +66,7 @@ fn lost_disk_rejoins_while_another_node_is_down() {
     let mut cluster = start_with_seeds(3, 3);
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
-    cluster.nodes[1].signal(Signal::TERM);
-    cluster.nodes[1].wait();
+    cluster.nodes[1].terminate();
     for item in ITEMS {
         cluster.http(0).put(item, None, b"kept").expect(200);
     }
@@ -90,15 +87,13 @@ fn lost_disk_rejoins_while_another_node_is_down() {
         }
     };
     assert_unverified(&cluster);
-    cluster.nodes[0].kill();
-    cluster.start_node(0);
+    cluster.kill_and_restart(0);
     assert_unverified(&cluster);
 
     cluster.start_node(2);
     cluster.wait_all_ready();
     assert_eq!(cluster.create().expect_code(0).text().matches("already a member").count(), 3);
-    cluster.nodes[2].signal(Signal::TERM);
-    cluster.nodes[2].wait();
+    cluster.nodes[2].terminate();
     for item in ITEMS {
         assert_eq!(cluster.http(0).get(item).expect(200).body, b"kept");
     }
@@ -122,16 +117,14 @@ fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
     };
     wait_for_ok(&cluster, "PUT");
     for node in 0..2 {
-        cluster.nodes[node].kill();
-        fs::remove_dir_all(cluster.path(&format!("n{}", node + 1))).expect("failed to remove the data directory");
+        cluster.kill_and_wipe(node);
     }
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.wait_all_ready();
 
     let status = admin(&cluster, "status").run().expect_code(1).text();
     assert!(status.contains("majority loss") && status.contains("`quorate cluster accept-loss`"), "{status}");
-    cluster.nodes[0].kill();
-    cluster.start_node(0);
+    cluster.kill_and_restart(0);
     cluster.wait_all_ready();
     assert!(cluster.http(0).metric("quorate_majority_loss_partitions") > 0.0);
     let shown = admin(&cluster, "cluster accept-loss").run().expect_code(1).expect_stderr(&["--yes"]).text();
@@ -236,8 +229,7 @@ fn concurrent_layout_does_not_readmit_a_removed_node() {
 
     cluster.start_node(2);
     cluster.change_access(2, &AccessPolicy::full_access(&"eve".parse().unwrap()));
-    cluster.nodes[1].kill();
-    cluster.start_node(1);
+    cluster.kill_and_restart(1);
     cluster.wait_ready(&[0, 1]);
     let status = cluster.status(1).to_string();
     assert!(status.contains("it was removed, but the layout still lists it"), "{status}");
@@ -295,9 +287,8 @@ fn member_with_another_partition_count_gets_no_session() {
     create_on(&cluster, 1, &[0, 1], 1);
     cluster.grant_app(2);
     for node in 0..2 {
-        wait_for("the handshake to fail", || {
-            let status = cluster.status(node).to_string();
-            if status.contains("those of one are forged") { Ok(()) } else { Err(status) }
+        cluster.wait_for_status(node, "the handshake to fail", |status| {
+            status.to_string().contains("those of one are forged")
         });
     }
 }

@@ -13,19 +13,18 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::Durability;
-use quorate_storage::{Store, StoreOptions};
 use serde_json::{Value as Json, json};
 
 use crate::dev_command::DevProcess;
+use crate::disk_restore::open_store;
 use crate::release_data::{Dataset, assert_ttl_and_stream_are_off, assert_writable};
 use crate::support::backup::{Repository, Site, assert_same, files_below};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
-use crate::support::process::{Process, Signal};
+use crate::support::process::Process;
 use crate::wait_for;
 
 /// The directory of the fixtures, relative to the package root, in which Cargo runs tests.
@@ -73,21 +72,7 @@ impl Fixture {
 /// Makes a copied data directory count as the original, as it does in an upgrade. A node resets the feed
 /// logs of a copy, and copies on all nodes are a majority loss.
 fn adopt_copy(path: PathBuf) {
-    let options = StoreOptions {
-        path,
-        chunk_dir: None,
-        accept_lost_chunks: false,
-        supported_level: FormatLevel::LATEST,
-        block_cache_bytes: 8 << 20,
-        item_cache_bytes: 1 << 20,
-        write_buffer_bytes: 16 << 20,
-        durability: Durability::Sync,
-        interval: Duration::from_secs(1),
-        read_threads: 1,
-        compaction_threads: 1,
-        table_files_max: None,
-    };
-    let mut store = Store::open(options).expect("failed to open the store");
+    let mut store = open_store(path, Durability::Sync);
     let identity = store.meta().identity().expect("failed to read the identity").expect("the node has started before");
     store.start_boot(identity.node, identity.cluster, identity.disk).expect("failed to claim the directory");
     store.finish_boot().expect("failed to record the directory");
@@ -107,9 +92,7 @@ fn prepare_cluster() -> TestCluster {
         fs::write(cluster.path(&format!("{name}.toml")), config).expect("failed to write the config");
     }
     cluster.write_profile("admin.toml", "ops");
-    let address = cluster.s3_address(0).to_string();
-    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", address);
-    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.enable_s3(0);
     cluster
 }
 
@@ -285,8 +268,7 @@ fn crash_with_hints(site: &mut Site) {
         fs::write(file, text).expect("failed to write the config");
     }
     for node in &mut site.cluster.nodes {
-        node.signal(Signal::TERM);
-        assert!(node.wait().success());
+        node.stop_cleanly();
     }
     (0..3).for_each(|node| site.cluster.start_node(node));
     site.cluster.wait_all_ready();

@@ -15,6 +15,7 @@ use crate::access_web::{access, s3_client};
 use crate::clock_skew::set_clock;
 use crate::formats::admin;
 use crate::resource_faults::{load_shim, set_rule};
+use crate::snapshots::StopOnDrop;
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, path_string};
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::fault_proxy::{FaultProxy, LinkFault, NodePorts, ProxyPeer};
@@ -41,16 +42,9 @@ fn put(id: &str, value: &str) -> Json {
 
 /// Runs `diagnose` while each client writes the items that `id` names, about 30 times per second.
 fn under_load(clients: &[DynamoDbClient], id: impl Fn(u64) -> String + Sync, diagnose: impl FnOnce()) {
-    /// Stops the load even if an assertion fails.
-    struct Stop<'a>(&'a AtomicBool);
-    impl Drop for Stop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _stop = Stop(&is_done);
+        let _stop = StopOnDrop(&is_done);
         for client in clients {
             scope.spawn(|| {
                 for number in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {

@@ -167,8 +167,7 @@ impl Scenario {
     fn restart_with_host_names(&mut self) {
         for &node in self.nodes {
             let address = format!("localhost:{}", self.cluster.address(node).port());
-            self.cluster.nodes[node].signal(Signal::TERM);
-            assert!(self.cluster.nodes[node].wait().success());
+            self.cluster.nodes[node].stop_cleanly();
             self.cluster.nodes[node].set_env("QUORATE_ADVERTISE", address);
             self.cluster.start_node(node);
         }
@@ -365,8 +364,7 @@ fn node_stops_while_its_configuration_and_certificates_hang() {
     cluster.nodes[0].signal(Signal::HUP);
     cluster.nodes[0].wait_for_log("reload failed");
     cluster.nodes[0].wait_for_log("the certificate files do not respond");
-    cluster.nodes[0].signal(Signal::TERM);
-    assert!(cluster.nodes[0].wait().success());
+    cluster.nodes[0].stop_cleanly();
 }
 
 /// Starts a cluster whose memtables fill quickly.

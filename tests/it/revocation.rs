@@ -61,8 +61,7 @@ fn keep_copy_and_renew(cluster: &TestCluster, name: &str) {
 }
 
 fn restart(cluster: &mut TestCluster) {
-    cluster.nodes[0].signal(Signal::TERM);
-    cluster.nodes[0].wait();
+    cluster.nodes[0].terminate();
     cluster.start_node(0);
     cluster.wait_all_ready();
 }

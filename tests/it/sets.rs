@@ -37,8 +37,7 @@ fn cursor_returns_each_value_once_while_nodes_restart() {
         found.push(String::from_utf8(at.value().to_vec()).expect("invalid UTF-8"));
         if found.len() % 3_000 == 0 {
             let node = found.len() / 3_000 - 1;
-            cluster.nodes[node].kill();
-            cluster.start_node(node);
+            cluster.kill_and_restart(node);
             cluster.wait_all_ready();
         }
         cursor = runtime.block_on(values.next_match(at)).expect("the request failed");

@@ -34,8 +34,7 @@ fn two_of_five_replicas_are_no_default_quorum() {
     let target = format!("{}?quorum=strict", item_path("carts", "alice"));
     (3..5).for_each(|node| cluster.nodes[node].kill());
     wait_for_slowly("three owners acknowledge a write", || {
-        let response = cluster.http(0).put(&target, None, b"three");
-        if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
+        cluster.http(0).put(&target, None, b"three").check_status(200)
     });
     cluster.nodes[2].kill();
     for response in [cluster.http(0).put(&target, None, b"two"), cluster.http(1).get(&target)] {
@@ -138,8 +137,7 @@ fn new_node_derives_its_shards_and_an_existing_one_keeps_them() {
     cluster.http(1).get(&path).expect(200);
 
     // Regression test: after the loss of its disk, a node failed to start if a neighbor had the next port.
-    cluster.nodes[1].kill();
-    fs::remove_dir_all(cluster.path("n2")).unwrap();
+    cluster.kill_and_wipe(1);
     let _neighbor = UdpSocket::bind((cluster.address(1).ip(), cluster.address(1).port() + 2)).unwrap();
     cluster.start_node(1);
     let log = cluster.nodes[1].log();

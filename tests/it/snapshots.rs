@@ -163,8 +163,7 @@ fn back_up_during_faults(rounds: impl IntoIterator<Item = u32>) {
                     cluster.start_node(5);
                 }
                 25 => {
-                    cluster.nodes[1].kill();
-                    cluster.start_node(1);
+                    cluster.kill_and_restart(1);
                 }
                 35 => change(cluster, &["--weight", "n1=3", "--remove", "n4"]),
                 _ => {}

@@ -69,8 +69,7 @@ fn list_counts_each_item_once_despite_crashes() {
     assert!((39_000..50_000).contains(&carts["bytes"].as_u64().unwrap()), "{carts}");
 
     // Only the counters that n1 recovers are left.
-    cluster.nodes[0].kill();
-    cluster.start_node(0);
+    cluster.kill_and_restart(0);
     cluster.wait_all_ready();
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();

@@ -66,8 +66,7 @@ fn unanswered_join_is_an_unknown_outcome() {
 #[ignore = "system"]
 fn join_is_sent_again_after_the_node_restarts() {
     let (mut cluster, mut running, _) = commit_with_the_new_node_paused();
-    cluster.nodes[3].kill();
-    cluster.start_node(3);
+    cluster.kill_and_restart(3);
     let code = running.wait().code();
     assert!(code == Some(0) && running.log().contains("n4 joined the cluster"), "{}", running.log());
     cluster.wait_connected(&[0, 1, 3]);

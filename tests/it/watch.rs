@@ -283,8 +283,7 @@ fn cursor_of_another_cluster_is_refused() {
     run(&single_node(), &watch).expect_code(2).expect_stderr(&["belongs to another cluster"]);
 
     // The same certificates give a new cluster the same cluster ID and node IDs.
-    cluster.nodes[0].kill();
-    fs::remove_dir_all(cluster.path("n1")).unwrap();
+    cluster.kill_and_wipe(0);
     cluster.launch();
     run(&cluster, &watch).expect_code(2).expect_stderr(&["belongs to another cluster"]);
 }
@@ -301,10 +300,7 @@ fn expiry_is_delivered() {
     }
     // A request that finds a linearizable item expired deletes it at once.
     run(&cluster, "put short v --ttl 2s --table t.cas").expect_code(0);
-    wait_for_slowly("the value expires", || {
-        let output = run(&cluster, "get short --table t.cas");
-        if output.code == Some(4) { Ok(()) } else { Err(output.to_string()) }
-    });
+    wait_for_slowly("the value expires", || run(&cluster, "get short --table t.cas").check_code(4));
     watchers[0].wait_for_values("short", &[]);
 
     // The clocks jump by 20 minutes.

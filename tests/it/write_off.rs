@@ -158,10 +158,7 @@ impl CheckedCluster {
         let put = format!("{target}&w=3&timeout_ms=60000");
         cluster.nodes[0].signal(Signal::STOP);
         let request = thread::spawn(move || drop(http.try_request("PUT", &put, &[], b"late")));
-        wait_for("two owners have the value", || {
-            let response = cluster.http(node).get(&target);
-            if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
-        });
+        wait_for("two owners have the value", || cluster.http(node).get(&target).check_status(200));
         cluster.nodes[node].signal(Signal::STOP);
         cluster.nodes[0].signal(Signal::CONT);
         request

@@ -50,8 +50,5 @@ fn index_is_built_online_and_expired_items_leave_it() {
     assert!(verify("things").expect_code(0).text().contains("index by-expiry: 1 item, "));
     verify("missing --admin ops").expect_code(4).expect_stderr(&["table missing does not exist"]);
     cluster.access("revoke app dynamodb:*").expect_code(0);
-    wait_for_slowly("the client is denied", || {
-        let output = verify("things");
-        if output.code == Some(8) { Ok(()) } else { Err(output.to_string()) }
-    });
+    wait_for_slowly("the client is denied", || verify("things").check_code(8));
 }

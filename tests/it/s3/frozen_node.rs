@@ -35,10 +35,7 @@ fn i3_attempts_in_the_buffers_of_a_frozen_node_undo_no_later_write() {
     s3.cluster.nodes[0].signal(Signal::CONT);
 
     // These requests queue behind the abandoned ones.
-    wait_for("the node serves S3 again", || {
-        let response = frozen.request("PUT", "/files/probe", None, b"");
-        if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
-    });
+    wait_for("the node serves S3 again", || frozen.request("PUT", "/files/probe", None, b"").check_status(200));
     s3.cluster.wait_all_writable();
     run_phase(&s3, "check");
 }

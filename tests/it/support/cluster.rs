@@ -159,14 +159,17 @@ impl TestCluster {
         (s3.ip(), s3.port() + 1).into()
     }
 
+    /// Enables the S3 API of a node without TLS, from its next start.
+    pub(crate) fn enable_s3(&mut self, node: usize) {
+        let address = self.s3_address(node).to_string();
+        self.nodes[node].set_env("QUORATE_S3_LISTEN", address);
+        self.nodes[node].set_env("QUORATE_S3_TLS", "off");
+    }
+
     /// Enables the S3 and DynamoDB APIs of all nodes, from their next start.
     pub(crate) fn enable_all_apis(&mut self) {
         self.enable_dynamodb();
-        for node in 0..self.options.nodes {
-            let s3 = self.s3_address(node).to_string();
-            self.nodes[node].set_env("QUORATE_S3_LISTEN", s3);
-            self.nodes[node].set_env("QUORATE_S3_TLS", "off");
-        }
+        (0..self.options.nodes).for_each(|node| self.enable_s3(node));
     }
 
     pub(crate) fn write_profile(&self, file: &str, identity: &str) {
@@ -188,6 +191,18 @@ impl TestCluster {
     pub(crate) fn start_node(&mut self, node: usize) {
         self.nodes[node].start();
         self.nodes[node].wait_for_log(" listening on ");
+    }
+
+    /// Kills a node, starts it again and waits until it listens.
+    pub(crate) fn kill_and_restart(&mut self, node: usize) {
+        self.nodes[node].kill();
+        self.start_node(node);
+    }
+
+    /// Kills a node and removes its data directory.
+    pub(crate) fn kill_and_wipe(&mut self, node: usize) {
+        self.nodes[node].kill();
+        fs::remove_dir_all(self.path(ALL_NAMES[node])).expect("failed to remove the data directory");
     }
 
     /// Runs `quorate cluster create` with the administrator's certificate.
@@ -269,6 +284,14 @@ impl TestCluster {
         self.http(node).get("/v1/cluster/status").expect(200).json()
     }
 
+    /// Waits until the [status](Self::status) of a node satisfies `is_expected`.
+    pub(crate) fn wait_for_status(&self, node: usize, what: &str, is_expected: impl Fn(&Json) -> bool) {
+        wait_for(what, || {
+            let status = self.status(node);
+            if is_expected(&status) { Ok(()) } else { Err(status.to_string()) }
+        });
+    }
+
     /// Waits until the given nodes are connected to each other, ready and verified.
     pub(crate) fn wait_ready(&self, nodes: &[usize]) {
         self.wait_connected(nodes);
@@ -311,8 +334,7 @@ impl TestCluster {
         for http in self.http_clients() {
             let target = format!("{}?quorum=strict&w=3", item_path("probe", &http.address.to_string()));
             wait_for("a strict write with W = 3 succeeds", || {
-                let response = http.try_request("PUT", &target, &[], b"probe")?;
-                if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
+                http.try_request("PUT", &target, &[], b"probe")?.check_status(200)
             });
         }
     }

@@ -148,6 +148,11 @@ impl CommandOutput {
         self
     }
 
+    /// A check for [`crate::wait_for`], which fails unless the command exited with `code`.
+    pub(crate) fn check_code(&self, code: i32) -> Result<(), String> {
+        if self.code == Some(code) { Ok(()) } else { Err(self.to_string()) }
+    }
+
     /// Asserts that standard error contains all of `needles`.
     pub(crate) fn expect_stderr(self, needles: &[&str]) -> Self {
         for needle in needles {

@@ -105,6 +105,14 @@ impl HttpClient {
         assert!(!values.is_empty(), "no metric {name} in\n{text}");
         values.iter().sum()
     }
+
+    /// Waits until the value of a [metric](Self::metric) satisfies `is_expected`.
+    pub(crate) fn wait_for_metric(&self, name: &str, is_expected: impl Fn(f64) -> bool) {
+        wait_for(&format!("{name} has the expected value at {}", self.address), || {
+            let value = self.metric(name);
+            if is_expected(value) { Ok(()) } else { Err(value.to_string()) }
+        });
+    }
 }
 
 /// Returns the URL path of an item.
@@ -117,6 +125,11 @@ impl HttpResponse {
     pub(crate) fn expect(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{self}");
         self
+    }
+
+    /// A check for [`wait_for`], which fails unless the response has the given status.
+    pub(crate) fn check_status(&self, status: u16) -> Result<(), String> {
+        if self.status == status { Ok(()) } else { Err(self.to_string()) }
     }
 
     /// Asserts that the response is an error with the given status and code, whose message contains all of `needles`.

@@ -16,14 +16,18 @@
 //! | `fault_proxy` | A UDP proxy that drops, delays or blocks packets |
 //! | `proxied_cluster` | Five nodes whose QUIC traffic passes through the fault proxy |
 //! | `replica_audit` | Direct reads of every replica's copy of every item |
+//! | `acknowledged` | Sequential writes over HTTP, and the assertion that all are readable |
+//! | `flood` | A background thread that repeats requests or packets at a fixed rate |
 //! | `workload` | Writers that record each attempt and its result |
 //! | `strict_workload` | Strict requests to shared keys, checked by the black-box checker |
 
+pub(crate) mod acknowledged;
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod command;
 pub(crate) mod dynamodb;
 pub(crate) mod fault_proxy;
+pub(crate) mod flood;
 pub(crate) mod http;
 pub(crate) mod objects;
 pub(crate) mod process;

@@ -172,6 +172,17 @@ impl Process {
         wait_for(&what, || child.try_wait().expect("failed to poll the child").ok_or_else(|| self.log()))
     }
 
+    /// Sends SIGTERM and waits for the process to exit.
+    pub(crate) fn terminate(&mut self) -> ExitStatus {
+        self.signal(Signal::TERM);
+        self.wait()
+    }
+
+    /// Sends SIGTERM and asserts that the process exits with code 0.
+    pub(crate) fn stop_cleanly(&mut self) {
+        assert_eq!(self.terminate().code(), Some(0), "{}", self.log());
+    }
+
     /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) {
         self.signal(Signal::KILL);

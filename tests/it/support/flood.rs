@@ -1,0 +1,52 @@
+//! A background thread that loads a node until it is dropped.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crate::wait_for;
+
+pub(crate) struct Flood {
+    stop: Arc<AtomicBool>,
+    count: Arc<AtomicUsize>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Flood {
+    /// Calls `round` once per `interval`. It returns a number of packets or responses, which the flood adds up.
+    pub(crate) fn start(interval: Duration, mut round: impl FnMut() -> usize + Send + 'static) -> Self {
+        let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let (is_stopped, total) = (stop.clone(), count.clone());
+        let thread = std::thread::spawn(move || {
+            while !is_stopped.load(Ordering::Relaxed) {
+                let started = Instant::now();
+                total.fetch_add(round(), Ordering::Relaxed);
+                // This sleep sets the send rate; it is not used for synchronization.
+                std::thread::sleep(interval.saturating_sub(started.elapsed()));
+            }
+        });
+        Self { stop, count, thread: Some(thread) }
+    }
+
+    /// Returns the sum of all rounds so far.
+    pub(crate) fn count(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn wait_for_count(&self, minimum: usize) {
+        wait_for("the flood makes progress", || {
+            let count = self.count();
+            if count >= minimum { Ok(()) } else { Err(format!("{count} of {minimum}")) }
+        });
+    }
+}
+
+impl Drop for Flood {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
+            eprintln!("the flood thread panicked");
+        }
+    }
+}
