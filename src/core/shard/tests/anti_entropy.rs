@@ -1,74 +1,16 @@
 //! Tests of anti-entropy: missed writes reach every replica, unverified replicas are verified, and corrupt copies are
 //! repaired.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::replica::ItemKey;
-use quorate_protocol::ring::{KeyHash, partition_of};
+use quorate_protocol::types::ActorId;
 use quorate_protocol::types::limits::MERGED_VERSIONS_MAX;
-use quorate_protocol::types::{ActorId, Address, Consistency, Durability, Hlc, PartitionId, WriteId};
-use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, WriteOrigin, checksum};
-use quorate_protocol::wire::{Frame, HEADER_BYTES, Kind, MergeRequest, PutRequest};
+use quorate_protocol::version::{Version, VersionVector, WriteOrigin};
+use quorate_protocol::wire::HEADER_BYTES;
 
-use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
-use crate::Shard;
-
-/// Returns a cluster of three nodes that each own every partition and have equal Merkle trees. They store no key hints,
-/// so only anti-entropy repairs a missed write.
-pub(super) fn three_nodes(durability: Durability) -> TestCluster {
-    let mut cluster = TestCluster::new(3, 3, durability);
-    cluster.nodes.iter_mut().for_each(|node| node.disk.rejects_key_hints = true);
-    run_exchanges(&mut cluster);
-    cluster
-}
-
-/// Runs the cluster for 40 s of virtual time, which is enough for several rounds of anti-entropy.
-pub(super) fn run_exchanges(cluster: &mut TestCluster) {
-    for _ in 0..160 {
-        cluster.advance(Duration::from_millis(250));
-        cluster.deliver_all();
-    }
-}
-
-pub(super) fn shard(cluster: &TestCluster, at: usize) -> &Shard {
-    cluster.nodes[at].shard.as_ref().unwrap()
-}
-
-pub(super) fn locate(cluster: &TestCluster, address: &Address) -> (PartitionId, Bytes) {
-    let hash = KeyHash::of(address, 3);
-    let partition = partition_of(hash, cluster.views[0].layout.partition_bits());
-    (partition, ItemKey::new(address, hash).as_bytes().clone())
-}
-
-pub(super) fn put(cluster: &mut TestCluster, at: usize, address: &Address, id: u128, value: &str) -> Dot {
-    cluster.put(at, &put_request(address, id, value, &Bytes::new())).unwrap_put().dot
-}
-
-pub(super) fn assert_converged(cluster: &TestCluster, addresses: &[Address]) {
-    for address in addresses {
-        let items: Vec<_> = (0..3).map(|at| cluster.stored_item(at, address)).collect();
-        assert!(items.windows(2).all(|pair| pair[0] == pair[1]), "{address:?} differs: {items:#?}");
-        let partition = locate(cluster, address).0;
-        let trees: Vec<_> = (0..3).map(|at| shard(cluster, at).tree(partition).unwrap()).collect();
-        assert!(trees.windows(2).all(|pair| pair[0] == pair[1]), "the trees of {partition} differ");
-    }
-}
-
-/// Drops all further merge requests to `node`.
-pub(super) fn drop_merges_to(cluster: &mut TestCluster, node: usize) {
-    cluster.drop_filter =
-        Box::new(move |packet: &Packet| packet.to == node && packet.frame.kind() == Some(Kind::Merge));
-}
-
-pub(super) fn heal_network(cluster: &mut TestCluster) {
-    cluster.drop_filter = Box::new(|_| false);
-}
+use super::*;
 
 #[test]
 fn exchange_repairs_missed_writes_in_both_directions() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let (a, b, both) = (address("a"), address("b"), address("both"));
     drop_merges_to(&mut cluster, 2);
     put(&mut cluster, 0, &a, 1, "1");
@@ -88,7 +30,7 @@ fn exchange_repairs_missed_writes_in_both_directions() {
 
 #[test]
 fn exchange_between_equal_replicas_sends_one_small_request() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     put(&mut cluster, 0, &address("a"), 1, "1");
     run_exchanges(&mut cluster);
     let bytes = |cluster: &TestCluster| -> u64 { (0..3).map(|at| shard(cluster, at).counters().exchange_bytes).sum() };
@@ -103,7 +45,7 @@ fn exchange_between_equal_replicas_sends_one_small_request() {
 
 #[test]
 fn i4_replaced_disk_is_unverified_until_synced_with_all_owners() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let keys: Vec<Address> = (0..20).map(|at| address(&format!("k{at}"))).collect();
     for (id, key) in (1..).zip(&keys) {
         put(&mut cluster, 0, key, id, "v");
@@ -134,7 +76,7 @@ fn i4_replaced_disk_is_unverified_until_synced_with_all_owners() {
 /// counts toward R.
 #[test]
 fn i4_replica_is_unverified_until_repaired_items_are_fsynced() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
     cluster.crash(2);
@@ -150,17 +92,9 @@ fn i4_replica_is_unverified_until_repaired_items_are_fsynced() {
     assert!(!shard(&cluster, 2).is_unverified());
 }
 
-/// Truncates a node's stored item record to half its length and returns the truncated bytes.
-pub(super) fn corrupt_record(cluster: &mut TestCluster, at: usize, address: &Address) -> Bytes {
-    let location = locate(cluster, address);
-    let record = cluster.nodes[at].disk.items.get_mut(&location).unwrap();
-    *record = record.slice(..record.len() / 2);
-    record.clone()
-}
-
 #[test]
 fn corrupt_copy_is_repaired_and_quarantined_and_actor_rotates() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let before = put(&mut cluster, 1, &k, 1, "v");
     let corrupt = corrupt_record(&mut cluster, 1, &k);
@@ -182,18 +116,18 @@ fn corrupt_copy_is_repaired_and_quarantined_and_actor_rotates() {
 
 #[test]
 fn scrub_detects_corruption_in_unread_item() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     put(&mut cluster, 1, &k, 1, "v");
     run_exchanges(&mut cluster);
     corrupt_record(&mut cluster, 1, &k);
     run_exchanges(&mut cluster);
     assert!(
-        cluster.nodes[1].shard.as_ref().unwrap().counters().corruptions_detected == 0,
+        counters(&cluster, 1).corruptions_detected == 0,
         "an incrementally updated Merkle tree cannot detect the corruption"
     );
     let now = cluster.now;
-    cluster.nodes[1].shard.as_mut().unwrap().scrub(now);
+    cluster.shard_mut(1).scrub(now);
     run_exchanges(&mut cluster);
     assert_eq!(shard(&cluster, 1).counters().corruptions_detected, 1);
     assert_converged(&cluster, &[k]);
@@ -203,7 +137,7 @@ fn scrub_detects_corruption_in_unread_item() {
 /// acknowledged.
 #[test]
 fn i5_repair_waits_while_an_owner_is_down_or_unverified() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     put(&mut cluster, 1, &k, 1, "v");
     cluster.crash(0);
@@ -244,7 +178,7 @@ fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
         cluster.send_get(0, &k, 2);
         run_exchanges(&mut cluster);
         assert_eq!(shard(&cluster, 0).lost_items().count(), usize::from(nodes == 3));
-        super::repair::accept_losses(&mut cluster);
+        accept_losses(&mut cluster);
         let counters = [0, 1].map(|at| shard(&cluster, at).counters());
         assert_eq!(counters.map(|counters| counters.corrupt_items_repaired), [1, 1]);
         assert_eq!(counters.iter().any(|counters| counters.lossy_repairs > 0), nodes == 3);
@@ -259,7 +193,7 @@ fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
 /// acknowledge copies that lack the write.
 #[test]
 fn i7_retry_stores_write_again_if_lost_to_corruption() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
     let lost = put_request(&k, 2, "w", &Bytes::new());
@@ -283,21 +217,17 @@ fn i7_retry_stores_write_again_if_lost_to_corruption() {
 #[test]
 fn write_lost_by_one_disk_survives_on_other_owners() {
     for scrubs in [false, true] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = address("k");
-        let first = cluster
-            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v1", &Bytes::new()) })
-            .unwrap_put();
+        let first = cluster.put(0, &put_request(&k, 1, "v1", &Bytes::new()).strict(3)).unwrap_put();
         let location = locate(&cluster, &k);
         let before = cluster.nodes[2].disk.items[&location].clone();
-        cluster
-            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 2, "v2", &first.token) })
-            .unwrap_put();
+        cluster.put(0, &put_request(&k, 2, "v2", &first.token).strict(3)).unwrap_put();
         run_exchanges(&mut cluster);
         cluster.nodes[2].disk.items.insert(location, before);
         if scrubs {
             let now = cluster.now;
-            cluster.nodes[2].shard.as_mut().unwrap().scrub(now);
+            cluster.shard_mut(2).scrub(now);
             run_exchanges(&mut cluster);
         }
         for at in [2, 0, 1] {
@@ -311,7 +241,7 @@ fn write_lost_by_one_disk_survives_on_other_owners() {
 /// Two of three owners have a write, and one of them silently loses it.
 #[test]
 fn last_copy_survives_when_two_owners_lack_the_record() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 1 || packet.from == 1);
     put(&mut cluster, 0, &k, 1, "v");
@@ -327,7 +257,7 @@ fn last_copy_survives_when_two_owners_lack_the_record() {
 
 #[test]
 fn read_error_is_not_treated_as_corruption() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     put(&mut cluster, 1, &k, 1, "v");
     let key = cluster.item_key(&k);
@@ -344,7 +274,7 @@ fn read_error_is_not_treated_as_corruption() {
 /// thousands of stack frames.
 #[test]
 fn exchange_with_many_corrupt_items_does_not_overflow_stack() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     for at in 0..4_000 {
         // The items share a key, so they are all in one Merkle tree leaf.
         let sort = Bytes::from(format!("{at}"));
@@ -353,12 +283,9 @@ fn exchange_with_many_corrupt_items_does_not_overflow_stack() {
         cluster.nodes[0].disk.items.insert(location, Bytes::from_static(b"no record"));
     }
     let now = cluster.now;
-    cluster.nodes[0].shard.as_mut().unwrap().scrub(now);
+    cluster.shard_mut(0).scrub(now);
     cluster.crash(2);
-    for _ in 0..60 {
-        cluster.advance(Duration::from_millis(250));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(60, Duration::from_millis(250));
     assert!(shard(&cluster, 0).counters().unreadable > 2_000);
 }
 
@@ -382,7 +309,7 @@ pub(super) fn send_many_siblings(cluster: &mut TestCluster, at: usize, k: &Addre
 
 #[test]
 fn merge_beyond_the_record_limits_keeps_both_copies_and_stops_no_other_item() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let count = send_many_siblings(&mut cluster, 0, &k, 1);
     send_many_siblings(&mut cluster, 1, &k, 2);
@@ -398,9 +325,9 @@ fn merge_beyond_the_record_limits_keeps_both_copies_and_stops_no_other_item() {
     assert!(others.iter().all(|other| !cluster.stored_item(2, other).is_empty()));
 
     // The item is named, and the remedy works.
-    assert_eq!(cluster.nodes[1].shard.as_mut().unwrap().take_oversized_item(), Some(k.clone()));
+    assert_eq!(cluster.shard_mut(1).take_oversized_item(), Some(k.clone()));
     for at in 0..2 {
-        cluster.put(at, &super::overwrite::overwrite_request(&k, 100 + at as u128, "small")).unwrap_put();
+        cluster.put(at, &overwrite_request(&k, 100 + at as u128, "small")).unwrap_put();
     }
     run_exchanges(&mut cluster);
     assert_eq!([0, 1, 2].map(|at| cluster.stored_item(at, &k).versions().len()), [1; 3]);

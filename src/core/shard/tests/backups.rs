@@ -1,13 +1,9 @@
 //! Tests of I8 (deletes are permanent) with restored and emptied data directories.
 
-use std::time::Duration;
-
 use quorate_protocol::purge::{PurgeBug, QUIET_EPOCHS};
 
-use super::anti_entropy::{run_exchanges, shard};
-use super::cluster::{Response, TestDisk};
-use super::hinted_handoff::sloppy_get;
-use super::purge::{assert_nothing_stored, assert_values, delete, is_resurrected, isolate, restart, with_value};
+use super::purge::{is_resurrected, with_value};
+use super::*;
 
 #[test]
 fn disk_fence_stops_a_backup_from_before_the_purge() {
@@ -54,7 +50,7 @@ fn undetected_old_snapshot_cannot_pass_a_deleted_value_on() {
     delete(&mut cluster, 0, &k, 2);
     cluster.purge();
     (cluster.nodes[2].disk, cluster.nodes[2].drops_gossip) = (snapshot, true);
-    restart(&mut cluster, 2);
+    cluster.restart(2);
     assert!(matches!(cluster.get(2, &k, 2), Response::Failed(_)));
     assert!(!is_resurrected(&mut cluster, &k));
 }
@@ -93,7 +89,7 @@ fn quiet_period_restarts_whenever_an_owner_loses_the_tombstone() {
     for bug in [None, Some(PurgeBug::IgnoreDisturbances)] {
         let (mut cluster, k, _) = with_value();
         cluster.purge_bug = bug;
-        (0..3).for_each(|at| restart(&mut cluster, at));
+        (0..3).for_each(|at| cluster.restart(at));
         let mut backup = cluster.nodes[2].disk.clone();
         delete(&mut cluster, 0, &k, 2);
         for _ in 0..=QUIET_EPOCHS {

@@ -1,17 +1,8 @@
 //! Tests of I35 (rows keep their files): staging, unlinking, repairs and scrubs of chunk files.
 
-use std::time::Duration;
-
-use bytes::Bytes;
 use quorate_protocol::replica::{FileName, FileRow, FileTask};
-use quorate_protocol::types::{Address, CHUNKS_TABLE, Consistency, Durability};
-use quorate_protocol::version::{Siblings, checksum};
-use quorate_protocol::wire::{FailureCode, Frame, Kind, PutRequest, WriteMode};
 
-use super::anti_entropy::{drop_merges_to, heal_network, locate, run_exchanges, shard, three_nodes};
-use super::cluster::{TestCluster, TestDisk, put_request, table_address, values};
-use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
-use crate::{DiskLevel, DiskSpace};
+use super::*;
 
 fn chunk(key: &str) -> Address {
     table_address(CHUNKS_TABLE, key)
@@ -23,12 +14,6 @@ fn value(id: u128) -> String {
 
 fn put(address: &Address, id: u128) -> PutRequest {
     put_request(address, id, &value(id), &Bytes::new())
-}
-
-fn delete(address: &Address, id: u128, token: &Bytes) -> PutRequest {
-    let put = put_request(address, id, "", token);
-    let mode = if token.is_empty() { WriteMode::DeleteCurrent } else { WriteMode::Delete };
-    PutRequest { mode, checksum: checksum(address, put.write_id, true, &[]), ..put }
 }
 
 fn file_counts(cluster: &TestCluster) -> Vec<usize> {
@@ -66,7 +51,7 @@ fn flip_bits(cluster: &mut TestCluster, at: usize) {
 
 #[test]
 fn only_large_chunks_get_files_and_inline_copies_are_equal() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.put(0, &put(&table_address("t", "k"), 1)).unwrap_put();
     cluster.put(0, &put_request(&chunk("small"), 2, "v", &Bytes::new())).unwrap_put();
     // This node stores the chunk without a file.
@@ -85,10 +70,10 @@ fn only_large_chunks_get_files_and_inline_copies_are_equal() {
 #[test]
 fn i35_file_is_unlinked_only_after_the_delete_is_fsynced() {
     for durability in [Durability::Sync, Durability::Os] {
-        let mut cluster = three_nodes(durability);
+        let mut cluster = three_synced_nodes(durability);
         cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
         cluster.nodes[2].hold_fsync = true;
-        cluster.put(0, &delete(&chunk("k"), 2, &Bytes::new())).unwrap_put();
+        cluster.put(0, &blind_delete_request(&chunk("k"), 2)).unwrap_put();
         assert_eq!(file_counts(&cluster), [0, 0, 1]);
         cluster.fsync(2);
         assert_eq!(file_counts(&cluster), [0, 0, 0]);
@@ -98,13 +83,13 @@ fn i35_file_is_unlinked_only_after_the_delete_is_fsynced() {
 #[test]
 fn delete_reads_no_file_and_succeeds_if_all_are_lost() {
     for is_slow in [false, true] {
-        let mut cluster = three_nodes(Durability::Sync);
+        let mut cluster = three_synced_nodes(Durability::Sync);
         cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
         for node in &mut cluster.nodes {
             node.disk.files.files.clear();
             node.disk.slow = is_slow;
         }
-        let id = cluster.send_put(1, &delete(&chunk("k"), 2, &Bytes::new()));
+        let id = cluster.send_put(1, &blind_delete_request(&chunk("k"), 2));
         for at in (0..3).cycle().take(12) {
             cluster.deliver_all();
             cluster.complete_disk_reads(at);
@@ -117,11 +102,11 @@ fn delete_reads_no_file_and_succeeds_if_all_are_lost() {
 
 #[test]
 fn sibling_that_survives_a_delete_keeps_its_file() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = chunk("k");
     let first = cluster.put(0, &put(&k, 1)).unwrap_put();
     cluster.put(1, &put(&k, 2)).unwrap_put();
-    cluster.put(2, &delete(&k, 3, &first.token)).unwrap_put();
+    cluster.put(2, &delete_request(&k, 3, &first.token)).unwrap_put();
     assert_eq!(file_counts(&cluster), [1, 1, 1]);
     for at in 0..3 {
         assert_eq!(values_in_files(&mut cluster, at, &k), [value(2)]);
@@ -131,7 +116,7 @@ fn sibling_that_survives_a_delete_keeps_its_file() {
 
 #[test]
 fn retry_and_purge_of_its_receipt_write_no_second_file() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = chunk("k");
     cluster.put(0, &put(&k, 1)).unwrap_put();
     cluster.repeat(1, &put(&k, 1)).unwrap_put();
@@ -144,10 +129,10 @@ fn retry_and_purge_of_its_receipt_write_no_second_file() {
 
 #[test]
 fn delete_that_overtakes_staging_is_not_undone() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.nodes[2].disk.hold_file_jobs = true;
     cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
-    cluster.put(0, &delete(&chunk("k"), 2, &Bytes::new())).unwrap_put();
+    cluster.put(0, &blind_delete_request(&chunk("k"), 2)).unwrap_put();
     release_file_jobs(&mut cluster, 2);
     assert_eq!(shard(&cluster, 2).counters().chunk_files_written, 1);
     assert_eq!(cluster.stored_item(2, &chunk("k")), cluster.stored_item(0, &chunk("k")));
@@ -157,7 +142,7 @@ fn delete_that_overtakes_staging_is_not_undone() {
 #[test]
 fn writes_beyond_the_staging_limit_wait_until_their_deadline() {
     for (delay_ms, written) in [(0, 3), (5_000, 1)] {
-        let mut cluster = three_nodes(Durability::Sync);
+        let mut cluster = three_synced_nodes(Durability::Sync);
         cluster.nodes[2].disk.hold_file_jobs = true;
         for id in 1..=3 {
             cluster.put(0, &put(&chunk(&id.to_string()), id)).unwrap_put();
@@ -174,7 +159,7 @@ fn writes_beyond_the_staging_limit_wait_until_their_deadline() {
 
 #[test]
 fn coordinator_whose_disk_stalls_forwards_its_puts_and_catches_up() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.nodes[0].disk.hold_file_jobs = true;
     cluster.budget_ms = 10_000;
     // One value is being written when the disk stalls, and one is waiting.
@@ -203,15 +188,14 @@ fn forwards_of_put(cluster: &mut TestCluster, id: u128, local: Duration, remote:
         }
     }
     let request = cluster.send_put(0, &put(&chunk(&id.to_string()), id));
-    cluster.advance(remote);
-    cluster.deliver_all();
+    cluster.step(remote);
     cluster.wait_response(request).unwrap_put();
     forwards(cluster) - before
 }
 
 #[test]
 fn chunks_are_forwarded_only_while_a_quorum_of_others_is_faster() {
-    let cluster = &mut three_nodes(Durability::Sync);
+    let cluster = &mut three_synced_nodes(Durability::Sync);
     let [fast, slow] = [1, 100].map(Duration::from_millis);
     assert_eq!(forwards_of_put(cluster, 1, fast, fast), 0);
     assert_eq!(forwards_of_put(cluster, 2, slow, fast), 1);
@@ -225,7 +209,7 @@ fn chunks_are_forwarded_only_while_a_quorum_of_others_is_faster() {
 
 #[test]
 fn put_leaves_a_disk_that_becomes_slow_during_its_staging() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.nodes[0].disk.hold_file_jobs = true;
     cluster.budget_ms = 10_000;
     cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
@@ -235,19 +219,19 @@ fn put_leaves_a_disk_that_becomes_slow_during_its_staging() {
 
 #[test]
 fn delete_that_waits_behind_a_failing_read_still_succeeds() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
     cluster.nodes[2].disk.files.is_failing = true;
     cluster.nodes[2].disk.hold_file_jobs = true;
     cluster.send_get(2, &chunk("k"), 1);
-    cluster.put(0, &delete(&chunk("k"), 2, &Bytes::new())).unwrap_put();
+    cluster.put(0, &blind_delete_request(&chunk("k"), 2)).unwrap_put();
     release_file_jobs(&mut cluster, 2);
     assert!(cluster.stored_item(2, &chunk("k")).is_deleted());
 }
 
 #[test]
 fn i5_staging_rejects_a_value_that_was_corrupted_in_transit() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.send_put(0, &put(&chunk("k"), 1));
     for packet in cluster.network.iter_mut().filter(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge))
     {
@@ -261,7 +245,7 @@ fn i5_staging_rejects_a_value_that_was_corrupted_in_transit() {
 
 #[test]
 fn coordinator_that_cannot_stage_forwards_the_put() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.nodes[0].disk.files.is_failing = true;
     cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
     assert_eq!(file_counts(&cluster), [0, 1, 1]);
@@ -273,7 +257,7 @@ fn coordinator_that_cannot_stage_forwards_the_put() {
 #[test]
 fn read_of_a_missing_or_corrupt_file_repairs_it() {
     for is_missing in [true, false] {
-        let mut cluster = three_nodes(Durability::Sync);
+        let mut cluster = three_synced_nodes(Durability::Sync);
         let k = chunk("k");
         cluster.put(0, &put(&k, 1)).unwrap_put();
         flip_bits(&mut cluster, 1);
@@ -288,7 +272,7 @@ fn read_of_a_missing_or_corrupt_file_repairs_it() {
 
 #[test]
 fn read_that_predates_corruption_does_not_clear_the_finding_of_a_scrub() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
     cluster.nodes[1].disk.hold_file_jobs = true;
     cluster.send_get(1, &chunk("k"), 1);
@@ -300,10 +284,7 @@ fn read_that_predates_corruption_does_not_clear_the_finding_of_a_scrub() {
     scrub(&mut cluster, 1);
     let node = &mut cluster.nodes[1];
     node.shard.as_mut().unwrap().handle_file_job(cluster.now, id, outcome, &mut node.disk);
-    for _ in 0..40 {
-        cluster.advance(Duration::from_secs(1));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(40, Duration::from_secs(1));
     let files = &cluster.nodes[1].disk.files.files;
     assert_eq!(files.len(), 1);
     assert!(files.values().all(|contents| contents[0] != b'x'), "the corrupt file was not replaced");
@@ -313,7 +294,7 @@ fn read_that_predates_corruption_does_not_clear_the_finding_of_a_scrub() {
 #[test]
 fn repair_counts_as_a_loss_of_records_only_if_it_changes_the_item() {
     for (is_only_copy, losses) in [(false, 0), (true, 1)] {
-        let mut cluster = three_nodes(Durability::Sync);
+        let mut cluster = three_synced_nodes(Durability::Sync);
         let k = chunk("k");
         cluster.put(0, &put(&k, 1)).unwrap_put();
         if is_only_copy {
@@ -324,7 +305,7 @@ fn repair_counts_as_a_loss_of_records_only_if_it_changes_the_item() {
         let before = shard(&cluster, 1).counters().purge_disturbances;
         scrub(&mut cluster, 1);
         assert_eq!(file_counts(&cluster), [1, 1, 1]);
-        super::repair::accept_losses(&mut cluster);
+        accept_losses(&mut cluster);
         let counters = shard(&cluster, 1).counters();
         assert_eq!(counters.corrupt_items_repaired, 1);
         assert_eq!((counters.purge_disturbances - before).min(1), losses);
@@ -334,7 +315,7 @@ fn repair_counts_as_a_loss_of_records_only_if_it_changes_the_item() {
 #[test]
 fn one_equal_copy_repairs_a_corrupt_file_without_a_loss() {
     for is_down in [true, false] {
-        let mut cluster = three_nodes(Durability::Sync);
+        let mut cluster = three_synced_nodes(Durability::Sync);
         cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
         flip_bits(&mut cluster, 1);
         match is_down {
@@ -349,7 +330,7 @@ fn one_equal_copy_repairs_a_corrupt_file_without_a_loss() {
 
 #[test]
 fn repair_without_an_equal_copy_waits_for_the_owner_that_is_down() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     drop_merges_to(&mut cluster, 0);
     cluster.put(1, &put(&chunk("k"), 1)).unwrap_put();
     flip_bits(&mut cluster, 1);
@@ -365,7 +346,7 @@ fn repair_without_an_equal_copy_waits_for_the_owner_that_is_down() {
 
 #[test]
 fn daily_scrubs_find_missing_files_at_once_and_corrupt_ones_within_a_month() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     for id in 1..=32 {
         cluster.put(0, &put(&chunk(&id.to_string()), id)).unwrap_put();
     }
@@ -384,7 +365,7 @@ fn daily_scrubs_find_missing_files_at_once_and_corrupt_ones_within_a_month() {
 
 #[test]
 fn scrub_removes_orphans_but_not_staged_files_or_those_of_a_corrupt_row() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.put(0, &put(&chunk("corrupt"), 1)).unwrap_put();
     let location = locate(&cluster, &chunk("corrupt"));
     cluster.nodes[2].disk.items.get_mut(&location).unwrap().truncate(50);
@@ -404,7 +385,7 @@ fn scrub_removes_orphans_but_not_staged_files_or_those_of_a_corrupt_row() {
 
 #[test]
 fn exchange_and_transfer_store_files() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     drop_merges_to(&mut cluster, 2);
     for id in 1..=20 {
         cluster.put(0, &put(&chunk(&id.to_string()), id)).unwrap_put();
@@ -433,22 +414,22 @@ fn move_waits_for_staging_and_leaves_no_files_behind() {
 
 #[test]
 fn full_chunk_directory_refuses_only_new_files() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.put(0, &put(&chunk("old"), 1)).unwrap_put();
     for (at, level) in [(1, DiskLevel::Reserve), (2, DiskLevel::Emergency)] {
-        cluster.nodes[at].shard.as_mut().unwrap().set_chunk_dir_level(level, DiskSpace::default());
+        cluster.shard_mut(at).set_chunk_dir_level(level, DiskSpace::default());
     }
     cluster.put(0, &put(&chunk("merged"), 2)).unwrap_put();
     assert_eq!(file_counts(&cluster), [2, 2, 1]);
     assert!(cluster.stored_item(2, &chunk("merged")).is_empty());
-    let everywhere = PutRequest { consistency: Consistency::strict(3), ..put(&chunk("merged"), 2) };
+    let everywhere = put(&chunk("merged"), 2).strict(3);
     let failure = cluster.repeat(0, &everywhere).unwrap_failure();
     assert!(failure.code == FailureCode::QuorumNotMet && failure.message.contains("chunk directory"), "{failure:?}");
-    cluster.nodes[0].shard.as_mut().unwrap().set_chunk_dir_level(DiskLevel::Reserve, DiskSpace::default());
+    cluster.shard_mut(0).set_chunk_dir_level(DiskLevel::Reserve, DiskSpace::default());
     let failure = cluster.put(0, &put(&chunk("new"), 3)).unwrap_failure();
     assert!(failure.code == FailureCode::DiskFull && failure.message.contains("chunk directory"), "{failure:?}");
-    for request in [put(&table_address("t", "k"), 4), delete(&chunk("old"), 5, &Bytes::new())] {
-        cluster.put(2, &PutRequest { consistency: Consistency::strict(3), ..request }).unwrap_put();
+    for request in [put(&table_address("t", "k"), 4), blind_delete_request(&chunk("old"), 5)] {
+        cluster.put(2, &request.strict(3)).unwrap_put();
     }
     assert_eq!(file_counts(&cluster), [1, 1, 0]);
 }

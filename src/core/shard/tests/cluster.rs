@@ -171,6 +171,10 @@ impl TestCluster {
         view.layout.owners(partition).filter_map(|node| view.peer_of(node)).map(PeerIndex::as_u16).collect()
     }
 
+    pub(super) fn shard_mut(&mut self, at: usize) -> &mut Shard {
+        self.nodes[at].shard.as_mut().unwrap()
+    }
+
     pub(super) fn boot(&mut self, at: usize, unverified: bool) {
         self.start(at, if unverified { Verification::Lost } else { Verification::Verified }, DiskOrigin::Resumed);
     }
@@ -322,8 +326,7 @@ impl TestCluster {
     /// Advances the clock in one step, and then runs the cluster until no timer is due and no frame is in transit.
     pub(super) fn jump_time(&mut self, mut time: Duration) {
         for _ in 0..1_000 {
-            self.advance(std::mem::take(&mut time));
-            self.deliver_all();
+            self.step(std::mem::take(&mut time));
             let mut deadlines = self.nodes.iter_mut().filter_map(|node| node.shard.as_mut()?.next_deadline());
             if deadlines.all(|deadline| deadline > self.now.instant) {
                 return;
@@ -345,6 +348,17 @@ impl TestCluster {
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
             self.set_peer_up(other, at, false);
         }
+    }
+
+    pub(super) fn crash_all(&mut self, nodes: &[usize]) {
+        for at in nodes {
+            self.crash(*at);
+        }
+    }
+
+    pub(super) fn restart(&mut self, at: usize) {
+        self.crash(at);
+        self.boot(at, false);
     }
 
     /// Restarts a node on an old or empty disk. The node knows that its disk was replaced and starts unverified.
@@ -544,6 +558,16 @@ impl TestCluster {
         }
     }
 
+    /// Advances the clock, and then delivers all frames.
+    pub(super) fn step(&mut self, time: Duration) {
+        self.advance(time);
+        self.deliver_all();
+    }
+
+    pub(super) fn run_steps(&mut self, steps: usize, time: Duration) {
+        (0..steps).for_each(|_| self.step(time));
+    }
+
     pub(super) fn send_request(&mut self, at: usize, kind: Kind, body: Vec<u8>) -> u64 {
         self.send_late_request(at, self.now.instant, kind, body)
     }
@@ -586,27 +610,21 @@ impl TestCluster {
     }
 
     pub(super) fn send_put(&mut self, at: usize, put: &PutRequest) -> u64 {
-        let mut body = Vec::new();
-        put.encode(&mut body);
-        self.send_request(at, Kind::Put, body)
+        self.send_request(at, Kind::Put, put.to_body().into())
     }
 
     pub(super) fn send_get(&mut self, at: usize, address: &Address, r: u8) -> u64 {
-        let mut body = Vec::new();
-        GetRequest { address: address.clone(), consistency: Consistency::strict(r) }.encode(&mut body);
-        self.send_request(at, Kind::Get, body)
+        let get = GetRequest { address: address.clone(), consistency: Consistency::strict(r) };
+        self.send_request(at, Kind::Get, get.to_body().into())
     }
 
     pub(super) fn send_inspect(&mut self, at: usize, address: &Address) -> u64 {
-        let mut body = Vec::new();
-        InspectRequest { address: address.clone() }.encode(&mut body);
-        self.send_request(at, Kind::Inspect, body)
+        self.send_request(at, Kind::Inspect, InspectRequest { address: address.clone() }.to_body().into())
     }
 
     pub(super) fn put(&mut self, at: usize, put: &PutRequest) -> Response {
         let id = self.send_put(at, put);
-        self.deliver_all();
-        self.wait_response(id)
+        self.finish(id)
     }
 
     /// Sends a put that is marked as a repeat, like a client's retry or a write with a caller's ID.
@@ -616,12 +634,16 @@ impl TestCluster {
 
     pub(super) fn repeat(&mut self, at: usize, put: &PutRequest) -> Response {
         let id = self.send_repeat(at, put);
-        self.deliver_all();
-        self.wait_response(id)
+        self.finish(id)
     }
 
     pub(super) fn get(&mut self, at: usize, address: &Address, r: u8) -> Response {
         let id = self.send_get(at, address, r);
+        self.finish(id)
+    }
+
+    /// Delivers all frames, and then waits for the response to request `id`.
+    pub(super) fn finish(&mut self, id: u64) -> Response {
         self.deliver_all();
         self.wait_response(id)
     }
@@ -632,8 +654,7 @@ impl TestCluster {
             if let Some(response) = self.responses.remove(&id) {
                 return response;
             }
-            self.advance(Duration::from_millis(10));
-            self.deliver_all();
+            self.step(Duration::from_millis(10));
         }
         panic!("the request received no response");
     }

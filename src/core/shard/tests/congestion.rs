@@ -1,17 +1,10 @@
 //! Tests of I36 (congestion is not failure), with large requests that stay in the transport until the test sends them.
 
-use std::sync::Arc;
-use std::time::Duration;
+use quorate_protocol::latency::LinkEvent;
+use quorate_protocol::types::Strictness;
+use quorate_protocol::view::View;
 
-use bytes::Bytes;
-use quorate_protocol::latency::{LinkEvent, LinkStats};
-use quorate_protocol::types::{Consistency, Durability, Strictness};
-use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Frame, Kind, PutRequest};
-
-use super::anti_entropy::{locate, run_exchanges, shard};
-use super::cluster::{TestCluster, address, put_request};
-use crate::{Counters, InjectedBug};
+use super::*;
 
 const STEP: Duration = Duration::from_millis(50);
 const VALUE_BYTES: usize = 300_000;
@@ -61,8 +54,7 @@ impl SlowLinks {
             for (peer, event) in (0..5).filter_map(|peer| Some((PeerIndex::new(peer), event?))) {
                 self.cluster.report_link_event(self.owners[0], peer, event);
             }
-            self.cluster.advance(STEP);
-            self.cluster.deliver_all();
+            self.cluster.step(STEP);
         }
     }
 

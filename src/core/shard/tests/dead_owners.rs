@@ -1,14 +1,6 @@
 //! Tests of owners that are declared dead while other owners are unverified.
 
-use bytes::Bytes;
-use quorate_protocol::ring::{Removal, RemovedBy};
-use quorate_protocol::types::Durability;
-
-use super::anti_entropy::{locate, shard};
-use super::cluster::{TestCluster, address, put_request, values};
-use super::hinted_handoff::run_handoff;
-use super::node_removal::mark_removed;
-use super::rebalance::{change_layout, finish_rebalance, owners, three_owners_of};
+use super::*;
 
 fn forced_removal() -> Removal {
     Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false }
@@ -67,7 +59,6 @@ fn partition_keeps_its_owners_while_the_layout_assigns_it_to_a_dead_node() {
     assert_eq!(owners(&cluster, 1, partition), [0, 1, 2]);
 
     cluster.swap_disk(0, backup);
-    change_layout(&mut cluster, &[0, 1, 3]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 1, 3]);
     assert_eq!(values(&cluster.get(3, &k, 3).unwrap_get()), ["v"]);
 }

@@ -2,22 +2,12 @@
 //! the retry. Replacing either dot must replace both. Otherwise an overwritten value would reappear as a sibling, and a
 //! deleted value would be resurrected.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::types::{Address, Consistency, Durability};
-use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Kind, PutReply, PutRequest};
-
-use super::anti_entropy::heal_network;
-use super::cluster::{TestCluster, address, put_request, table_address, values};
-use super::hinted_handoff::run_handoff;
-use super::purge::{delete_request, isolate};
+use super::*;
 
 /// Creates a write with two dots: n1 coordinates a first attempt that reaches no other node, and n2 coordinates the
 /// retry. `n1_receives` selects whether the retry is replicated to n1.
 fn write_duplicate_dots(k: &Address, n1_receives: bool) -> (TestCluster, PutReply) {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let put = put_request(k, 1, "old", &Bytes::new());
     isolate(&mut cluster, 0);
     cluster.put(0, &put).unwrap_failure();
@@ -95,8 +85,7 @@ fn restarted_owner_still_recognizes_duplicate_dot() {
     let k = address("k");
     let (mut cluster, old) = write_duplicate_dots(&k, false);
     cluster.put(1, &put_request(&k, 2, "new", &old.token)).unwrap_put();
-    cluster.crash(1);
-    cluster.boot(1, false);
+    cluster.restart(1);
     heal_network(&mut cluster);
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["new"]);
     assert_eq!(write_ids(&cluster.stored_item(0, &k)), [2]);
@@ -122,7 +111,7 @@ fn put_drops_local_duplicate_of_dot_replaced_elsewhere() {
     assert_eq!(write_ids(&cluster.stored_item(0, &k)), [1, 1]);
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
     cluster.put(0, &put_request(&k, 3, "newer", &new.token)).unwrap_failure();
-    assert_eq!(cluster.nodes[0].shard.as_ref().unwrap().counters().fetches, 1);
+    assert_eq!(counters(&cluster, 0).fetches, 1);
     assert_eq!(write_ids(&cluster.stored_item(0, &k)), [3]);
 }
 
@@ -131,10 +120,10 @@ fn put_drops_local_duplicate_of_dot_replaced_elsewhere() {
 #[test]
 fn lww_table_keeps_winning_duplicate_dot() {
     let k = table_address("latest", "k");
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let put = put_request(&k, 1, "v", &Bytes::new());
     isolate(&mut cluster, 0);
-    cluster.put(0, &PutRequest { consistency: Consistency::sloppy(1), ..put.clone() }).unwrap_put();
+    cluster.put(0, &put.clone().sloppy(1)).unwrap_put();
     cluster.advance(Duration::from_millis(5));
     let retried = cluster.repeat(1, &put).unwrap_put();
     heal_network(&mut cluster);

@@ -1,16 +1,6 @@
 //! Tests of the clocks that expiry relies on, and of the rate at which expired values are dropped.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::membership::ClockSkew;
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Consistency, Durability, Expiry, NodeId, WallTime};
-use quorate_protocol::wire::PutRequest;
-
-use super::anti_entropy::shard;
-use super::cluster::{TestCluster, address, put_request};
-use super::hinted_handoff::run_handoff;
+use super::*;
 
 const TTL: Duration = Duration::from_secs(60);
 const HOUR_MS: i64 = 3_600_000;
@@ -27,12 +17,12 @@ fn set_peer_clocks(cluster: &mut TestCluster, offsets_ms: &[i64]) {
         let reading = WallTime::from_millis(now.wall_time.as_millis().saturating_add_signed(*offset));
         skew.record_sample(NodeId::new(node), reading, now.instant, now.instant);
     }
-    cluster.nodes[0].shard.as_mut().unwrap().set_clock_bounds(skew.bounds());
+    cluster.shard_mut(0).set_clock_bounds(skew.bounds());
 }
 
 #[test]
 fn node_with_a_wrong_clock_leaves_expiry_times_to_other_owners() {
-    let (mut cluster, put) = (TestCluster::new(3, 3, Durability::Os), expiring_put(1));
+    let (mut cluster, put) = (three_nodes(), expiring_put(1));
     set_peer_clocks(&mut cluster, &[HOUR_MS, HOUR_MS]);
     let expected = Expiry::after(TTL, cluster.now.wall_time).unwrap();
     cluster.put(0, &put).unwrap_put();
@@ -46,7 +36,7 @@ fn node_with_a_wrong_clock_leaves_expiry_times_to_other_owners() {
 
 #[test]
 fn node_whose_clock_differs_from_only_peer_does_not_evaluate_expiry() {
-    let (mut cluster, put) = (TestCluster::new(3, 3, Durability::Os), expiring_put(1));
+    let (mut cluster, put) = (three_nodes(), expiring_put(1));
     cluster.crash(2);
     set_peer_clocks(&mut cluster, &[-HOUR_MS]);
     cluster.put(0, &put).unwrap_put();

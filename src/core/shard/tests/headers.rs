@@ -1,17 +1,10 @@
 //! Tests of item headers sent in place of large items: the bytes transferred, the fetching of missing values, and the
 //! conditions for sending a header.
 
-use std::cell::RefCell;
-use std::rc::Rc;
-use std::time::Duration;
-
-use bytes::Bytes;
 use quorate_protocol::merkle::item_hash;
-use quorate_protocol::types::{Address, Consistency, Durability};
-use quorate_protocol::wire::{Body, GetRequest, Kind, MergeReplies, MergeReply, PutRequest};
+use quorate_protocol::wire::{MergeReplies, MergeReply};
 
-use super::anti_entropy::{locate, run_exchanges};
-use super::cluster::{Packet, Response, TestCluster, address, put_request, table_address, values};
+use super::*;
 
 const LARGE: usize = 10_000;
 /// The first byte of a `ReadReply` that carries an item header. `RESULT_PARTIAL` marks a reply with selected versions.
@@ -22,13 +15,9 @@ fn large(letter: &str) -> String {
     letter.repeat(LARGE)
 }
 
-fn put(cluster: &mut TestCluster, at: usize, address: &Address, id: u128, value: &str) -> Bytes {
-    cluster.put(at, &put_request(address, id, value, &Bytes::new())).unwrap_put().token
-}
-
 /// Returns a three-node cluster and an address at which every node stores a large value.
-fn three_nodes() -> (TestCluster, Address) {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+fn three_nodes_with_value() -> (TestCluster, Address) {
+    let mut cluster = three_nodes();
     let k = address("k");
     put(&mut cluster, 0, &k, 1, &large("a"));
     (cluster, k)
@@ -54,13 +43,9 @@ fn put_missing_n1(cluster: &mut TestCluster, address: &Address, id: u128, value:
     cluster.drop_filter = Box::new(|_| false);
 }
 
-fn counters(cluster: &TestCluster, at: usize) -> &crate::Counters {
-    cluster.nodes[at].shard.as_ref().unwrap().counters()
-}
-
 #[test]
 fn large_value_is_not_transferred_if_coordinator_has_it() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     let seen = record_read_replies(&mut cluster);
     assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), [large("a")]);
     assert_eq!(seen.borrow().len(), 2);
@@ -72,7 +57,7 @@ fn large_value_is_not_transferred_if_coordinator_has_it() {
 #[test]
 fn header_replaces_value_only_above_256_bytes() {
     for (bytes, result) in [(256, 0), (257, RESULT_HEADER)] {
-        let mut cluster = TestCluster::new(3, 3, Durability::Os);
+        let mut cluster = three_nodes();
         put(&mut cluster, 0, &address("k"), 1, &"x".repeat(bytes));
         let seen = record_read_replies(&mut cluster);
         assert_eq!(values(&cluster.get(0, &address("k"), 2).unwrap_get())[0].len(), bytes);
@@ -82,7 +67,7 @@ fn header_replaces_value_only_above_256_bytes() {
 
 #[test]
 fn strict_read_fetches_only_missing_version_and_writes_back() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let seen = record_read_replies(&mut cluster);
     assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), [large("a"), large("b")]);
@@ -96,19 +81,16 @@ fn strict_read_fetches_only_missing_version_and_writes_back() {
 /// A sloppy read replies first. It then sends the merged item to every stale replica, including the coordinator's own.
 #[test]
 fn sloppy_read_with_headers_repairs_every_stale_replica() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     cluster.drop_filter = Box::new(|packet: &Packet| packet.to != 1 && packet.frame.kind() == Some(Kind::Merge));
     // The write fails and is stored only on n2.
     let id = cluster.send_put(1, &put_request(&k, 2, &large("b"), &Bytes::new()));
-    cluster.deliver_all();
-    cluster.wait_response(id).unwrap_failure();
+    cluster.finish(id).unwrap_failure();
     cluster.drop_filter = Box::new(|_| false);
     assert_eq!((cluster.stored_item(0, &k).versions().len(), cluster.stored_item(2, &k).versions().len()), (1, 1));
-    let mut body = Vec::new();
-    GetRequest { address: k.clone(), consistency: Consistency::sloppy(3) }.encode(&mut body);
-    let id = cluster.send_request(0, Kind::Get, body);
-    cluster.deliver_all();
-    assert_eq!(values(&cluster.wait_response(id).unwrap_get()), [large("a"), large("b")]);
+    let get = GetRequest { address: k.clone(), consistency: Consistency::sloppy(3) };
+    let id = cluster.send_request(0, Kind::Get, get.to_body().into());
+    assert_eq!(values(&cluster.finish(id).unwrap_get()), [large("a"), large("b")]);
     cluster.deliver_all();
     assert_eq!(counters(&cluster, 0).read_repairs, 2, "n1 and n3 must be repaired");
     for at in [0, 2] {
@@ -118,7 +100,7 @@ fn sloppy_read_with_headers_repairs_every_stale_replica() {
 
 #[test]
 fn lww_read_fetches_newer_version_but_not_older() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let k = table_address("latest", "k");
     put(&mut cluster, 0, &k, 1, &large("a"));
     cluster.advance(Duration::from_millis(5));
@@ -136,7 +118,7 @@ fn lww_read_fetches_newer_version_but_not_older() {
 /// If a replica sent the header of a corrupt value, the read quorum would count a copy that cannot be read.
 #[test]
 fn i4_replica_with_corrupt_value_sends_no_header() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     let key = cluster.item_key(&k);
     for ((_, at), record) in &mut cluster.nodes[1].disk.items {
         if *at == key {
@@ -169,7 +151,7 @@ fn deliver_all_corrupting(cluster: &mut TestCluster, from: &[usize]) {
 
 #[test]
 fn i5_value_corrupted_in_transit_is_neither_returned_nor_stored() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let before = cluster.stored_item(0, &k);
     let id = cluster.send_get(0, &k, 2);
@@ -197,15 +179,14 @@ fn drop_values_from(cluster: &mut TestCluster, node: usize) {
 
 #[test]
 fn lost_value_fetch_is_hedged_to_another_replica() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let id = cluster.send_get(0, &k, 2);
     let peer = cluster.network.front().unwrap().to;
     drop_values_from(&mut cluster, peer);
     cluster.deliver_all();
     assert!(cluster.responses.is_empty(), "a header without its value must not complete the read");
-    cluster.advance(Duration::from_millis(15));
-    cluster.deliver_all();
+    cluster.step(Duration::from_millis(15));
     assert_eq!(
         values(&cluster.responses.remove(&id).expect("the hedge must complete the read early").unwrap_get()),
         [large("a"), large("b")]
@@ -215,7 +196,7 @@ fn lost_value_fetch_is_hedged_to_another_replica() {
 
 #[test]
 fn header_stops_counting_if_sender_fails_before_sending_value() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let id = cluster.send_get(0, &k, 2);
     let peer = cluster.network.front().unwrap().to;
@@ -232,7 +213,7 @@ fn header_stops_counting_if_sender_fails_before_sending_value() {
 
 #[test]
 fn read_returns_replacement_of_version_overwritten_before_fetch() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let id = cluster.send_get(0, &k, 2);
     let peer = cluster.network.front().unwrap().to;
@@ -249,8 +230,7 @@ fn read_returns_replacement_of_version_overwritten_before_fetch() {
     let token = cluster.get(peer, &k, 1).unwrap_get().token;
     cluster.put(peer, &put_request(&k, 3, &large("c"), &token)).unwrap_put();
     cluster.deliver(request);
-    cluster.deliver_all();
-    assert_eq!(values(&cluster.wait_response(id).unwrap_get()), [large("c")]);
+    assert_eq!(values(&cluster.finish(id).unwrap_get()), [large("c")]);
     let others: Vec<_> = (0..3).map(|at| cluster.stored_item(at, &k)).collect();
     assert!(others.windows(2).all(|pair| pair[0] == pair[1]));
 }
@@ -264,8 +244,8 @@ fn is_initial_read(packet: &Packet) -> bool {
 /// owner.
 #[test]
 fn unverified_node_forwards_read_of_large_value() {
-    let (mut cluster, k) = three_nodes();
-    cluster.swap_disk(0, super::cluster::TestDisk::default());
+    let (mut cluster, k) = three_nodes_with_value();
+    cluster.swap_disk(0, TestDisk::default());
     let before = counters(&cluster, 0).forwarded_to_owner;
     assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), [large("a")]);
     assert_eq!(counters(&cluster, 0).forwarded_to_owner, before + 1);
@@ -273,7 +253,7 @@ fn unverified_node_forwards_read_of_large_value() {
 
 #[test]
 fn malformed_header_reply_does_not_count() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     for corruption in [
         vec![RESULT_HEADER, 0],
         vec![RESULT_HEADER, 0, 1, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
@@ -297,7 +277,7 @@ fn malformed_header_reply_does_not_count() {
 /// Returns a three-node cluster, the address of a large value, and its context token. Every node has the item header
 /// cached, and disk reads stay pending.
 fn three_nodes_with_cached_headers() -> (TestCluster, Address, Bytes) {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     let token = cluster.get(0, &k, 3).unwrap_get().token;
     run_exchanges(&mut cluster);
     for node in &mut cluster.nodes {
@@ -321,9 +301,7 @@ fn complete_all_disk_reads(cluster: &mut TestCluster) {
 #[test]
 fn write_replacing_all_values_updates_trees_without_disk_read() {
     let (mut cluster, k, token) = three_nodes_with_cached_headers();
-    cluster
-        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 2, &large("b"), &token) })
-        .unwrap_put();
+    cluster.put(0, &put_request(&k, 2, &large("b"), &token).strict(3)).unwrap_put();
     assert_eq!(pending_lookups(&cluster), [0, 0, 0]);
     let (partition, key) = locate(&cluster, &k);
     for node in &cluster.nodes {
@@ -337,15 +315,13 @@ fn write_replacing_all_values_updates_trees_without_disk_read() {
 
 #[test]
 fn i5_write_that_keeps_a_sibling_reads_its_value() {
-    let (mut cluster, k) = three_nodes();
+    let (mut cluster, k) = three_nodes_with_value();
     let token = cluster.get(0, &k, 3).unwrap_get().token;
     put(&mut cluster, 0, &k, 2, &large("b"));
     for node in &mut cluster.nodes {
         node.disk.caches_headers = true;
     }
-    cluster
-        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 3, &large("c"), &token) })
-        .unwrap_put();
+    cluster.put(0, &put_request(&k, 3, &large("c"), &token).strict(3)).unwrap_put();
     for at in 0..3 {
         assert_eq!(values(&cluster.get(at, &k, 1).unwrap_get()), [large("b"), large("c")], "at n{}", at + 1);
     }
@@ -354,7 +330,7 @@ fn i5_write_that_keeps_a_sibling_reads_its_value() {
 #[test]
 fn i3_retry_reads_values_before_replicating_them() {
     let (mut cluster, k, token) = three_nodes_with_cached_headers();
-    let first = PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 2, &large("b"), &token) };
+    let first = put_request(&k, 2, &large("b"), &token).strict(3);
     let response = cluster.put(0, &first).unwrap_put();
     let retry = cluster.send_put(0, &first);
     assert_eq!(pending_lookups(&cluster), [1, 0, 0]);
@@ -364,7 +340,7 @@ fn i3_retry_reads_values_before_replicating_them() {
 
 #[test]
 fn batched_ack_counts_for_each_merge() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let request_ids =
         ["a", "b", "c"].map(|key| cluster.send_put(0, &put_request(&address(key), 1, "v", &Bytes::new())));
     let merges: Vec<Packet> = cluster.network.drain(..).filter(|packet| packet.to == 1).collect();

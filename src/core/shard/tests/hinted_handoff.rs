@@ -1,62 +1,8 @@
 //! Tests of hinted handoff: the choice of fallbacks for unreachable owners, and the storage and delivery of hints.
 
-use std::time::Duration;
+use quorate_protocol::wire::HintRequest;
 
-use bytes::Bytes;
-use quorate_protocol::ring::{KeyHash, PreferenceList, partition_of};
-use quorate_protocol::types::{Address, Consistency, Durability};
-use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Body, FailureCode, GetRequest, Kind, PutRequest};
-
-use super::cluster::{HINT_BYTES_MAX, Response, TestCluster, address, put_request, values};
-
-/// A five-node test cluster with N = 3, an item address, and the owners and fallbacks of that item.
-pub(super) struct KeyFixture {
-    pub(super) cluster: TestCluster,
-    pub(super) k: Address,
-    pub(super) owners: Vec<usize>,
-    pub(super) fallbacks: Vec<usize>,
-}
-
-pub(super) fn five_nodes() -> KeyFixture {
-    five_nodes_with(Durability::Os)
-}
-
-fn five_nodes_with(durability: Durability) -> KeyFixture {
-    let cluster = TestCluster::new(5, 3, durability);
-    let k = address("k");
-    let layout = &cluster.views[0].layout;
-    let partition = partition_of(KeyHash::of(&k, 3), layout.partition_bits());
-    let list = PreferenceList::of(layout, partition);
-    let at = |node: &quorate_protocol::types::NodeId| layout.nodes().iter().position(|id| id == node).unwrap();
-    let owners = list.primaries.iter().map(at).collect();
-    let fallbacks = list.fallbacks.iter().map(at).collect();
-    KeyFixture { cluster, k, owners, fallbacks }
-}
-
-pub(super) fn sloppy_put(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
-    PutRequest { consistency: Consistency::sloppy(0), ..put_request(address, id, value, token) }
-}
-
-pub(super) fn sloppy_get(cluster: &mut TestCluster, at: usize, address: &Address) -> Response {
-    let mut body = Vec::new();
-    GetRequest { address: address.clone(), consistency: Consistency::sloppy(2) }.encode(&mut body);
-    let id = cluster.send_request(at, Kind::Get, body);
-    cluster.deliver_all();
-    cluster.wait_response(id)
-}
-
-/// Runs the cluster for 20 s of virtual time, which is enough to deliver pending hints.
-pub(super) fn run_handoff(cluster: &mut TestCluster) {
-    for _ in 0..40 {
-        cluster.advance(Duration::from_millis(500));
-        cluster.deliver_all();
-    }
-}
-
-pub(super) fn hint_count(cluster: &TestCluster) -> usize {
-    cluster.nodes.iter().map(|node| node.disk.hints().len()).sum()
-}
+use super::*;
 
 #[test]
 fn i7_hint_counts_toward_sloppy_write_and_is_reported_as_fallback() {
@@ -98,8 +44,7 @@ fn delivered_hint_is_removed_only_after_target_fsyncs() {
     cluster.nodes[owners[2]].hold_fsync = true;
     cluster.boot(owners[2], false);
     cluster.deliver_all();
-    cluster.advance(Duration::from_millis(300));
-    cluster.deliver_all();
+    cluster.step(Duration::from_millis(300));
     assert_eq!(cluster.stored_item(owners[2], &k).versions().len(), 1, "the hint must be delivered");
     assert_eq!(hint_count(&cluster), 1, "the hint must be kept until the target has fsynced it");
     cluster.nodes[owners[2]].hold_fsync = false;
@@ -114,8 +59,7 @@ fn hints_survive_fallback_restart() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.crash(owners[2]);
     cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
-    cluster.crash(fallbacks[0]);
-    cluster.boot(fallbacks[0], false);
+    cluster.restart(fallbacks[0]);
     assert_eq!(
         cluster.nodes[fallbacks[0]].shard.as_ref().unwrap().hint_usage().0,
         1,
@@ -148,13 +92,11 @@ fn hint_updated_during_delivery_is_kept_for_next_pass() {
     cluster.deliver_all();
     // The second write reaches the fallback while the delivery of the first is still unacknowledged.
     cluster.nodes[owners[2]].hold_fsync = true;
-    cluster.advance(Duration::from_millis(300));
-    cluster.deliver_all();
+    cluster.step(Duration::from_millis(300));
     let unresponsive = owners[2];
     cluster.drop_filter = Box::new(move |packet| packet.to == unresponsive && packet.from != unresponsive);
     cluster.put(owners[0], &sloppy_put(&k, 2, "second", &Bytes::new())).unwrap_put();
-    cluster.advance(Duration::from_secs(3));
-    cluster.deliver_all();
+    cluster.step(Duration::from_secs(3));
     cluster.drop_filter = Box::new(|_| false);
     cluster.nodes[unresponsive].hold_fsync = false;
     cluster.fsync(unresponsive);
@@ -213,8 +155,7 @@ fn hint_for_unresponsive_owner_is_stored_after_client_reply() {
     let reply = cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
     assert_eq!(reply.stored.primaries(), 2);
     assert_eq!(hint_count(&cluster), 0);
-    cluster.advance(Duration::from_secs(1));
-    cluster.deliver_all();
+    cluster.step(Duration::from_secs(1));
     assert_eq!(cluster.nodes[fallbacks[0]].disk.hints().len(), 1);
     cluster.drop_filter = Box::new(|_| false);
     run_handoff(&mut cluster);
@@ -251,9 +192,7 @@ fn sloppy_write_meets_deadline_when_all_owners_are_unresponsive() {
 #[test]
 fn i2_fallback_puts_before_and_after_handoff_both_survive() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-    for at in &owners {
-        cluster.crash(*at);
-    }
+    cluster.crash_all(&owners);
     let first = cluster.put(fallbacks[0], &sloppy_put(&k, 1, "first", &Bytes::new())).unwrap_put();
     assert_eq!(first.stored.primaries(), 0);
     // The first owner restarts, receives the hint and crashes again.
@@ -293,9 +232,7 @@ fn i2_fallback_coordinates_only_when_no_owner_replies() {
 #[test]
 fn fallback_does_not_coordinate_a_strict_write() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-    for at in &owners {
-        cluster.crash(*at);
-    }
+    cluster.crash_all(&owners);
     let failure = cluster.put(fallbacks[0], &put_request(&k, 1, "v", &Bytes::new())).unwrap_failure();
     assert!(failure.message.contains("cannot reach any owner"), "{failure}");
     assert_eq!(hint_count(&cluster), 0);
@@ -304,9 +241,7 @@ fn fallback_does_not_coordinate_a_strict_write() {
 #[test]
 fn sloppy_read_finds_hints_and_strict_read_reports_missing_owners() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-    for at in &owners {
-        cluster.crash(*at);
-    }
+    cluster.crash_all(&owners);
     cluster.put(fallbacks[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
     for at in &fallbacks {
         assert_eq!(values(&sloppy_get(&mut cluster, *at, &k).unwrap_get()), ["v"], "at {at}");
@@ -318,9 +253,7 @@ fn sloppy_read_finds_hints_and_strict_read_reports_missing_owners() {
 fn i4_empty_fallback_reply_does_not_prove_absence() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.put(owners[0], &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
-    for at in &owners {
-        cluster.crash(*at);
-    }
+    cluster.crash_all(&owners);
     let failure = sloppy_get(&mut cluster, fallbacks[0], &k).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet, "{failure}");
 }
@@ -343,10 +276,6 @@ fn sloppy_read_repairs_stale_replica_after_replying() {
 
 #[test]
 fn hint_with_invalid_target_or_recipient_is_rejected() {
-    use quorate_protocol::types::NodeId;
-    use quorate_protocol::wire::{Frame, FrameDecoder, Header, HintRequest};
-
-    use crate::{Source, SourceId};
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.put(owners[0], &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let record = cluster.stored_item(owners[0], &k).to_record();
@@ -359,9 +288,8 @@ fn hint_with_invalid_target_or_recipient_is_rejected() {
         (owners[0], node(owners[1]), "the recipient is an owner"),
     ];
     for (to, target, case) in cases {
-        let mut decoder = FrameDecoder::new(usize::MAX);
-        decoder.extend(&Frame::encode(header, &HintRequest { target, address: k.clone(), record: record.clone() }));
-        let frame: Frame = decoder.next_frame().unwrap().unwrap();
+        let hint = HintRequest { target, address: k.clone(), record: record.clone() };
+        let frame = Frame::new(header, hint.to_body());
         let node = &mut cluster.nodes[to];
         let id = SourceId::new(u64::try_from(owners[2]).unwrap());
         let source = Source { id, arrived: now.instant };

@@ -1,23 +1,8 @@
 //! Tests of concurrent overwrites of one item: they replace each other, but no write that must be kept.
 
-use bytes::Bytes;
 use quorate_protocol::types::limits::VERSIONS_MAX;
-use quorate_protocol::types::{Address, Consistency, Durability};
-use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{Kind, PutRequest, WriteMode};
 
-use super::cluster::{Packet, TestCluster, address, put_request, table_address, values};
-use super::overwrite::{generated_overwrite, overwrite_request};
-use crate::InjectedBug;
-
-fn three_nodes() -> TestCluster {
-    TestCluster::new(3, 3, Durability::Os)
-}
-
-fn delete_request(address: &Address, id: u128) -> PutRequest {
-    let put = overwrite_request(address, id, "");
-    PutRequest { mode: WriteMode::DeleteCurrent, checksum: checksum(address, put.write_id, true, &[]), ..put }
-}
+use super::*;
 
 /// Completes the write `request_id`, which was just sent. Its pre-read reply is delayed until `meanwhile` has run.
 fn overtake(cluster: &mut TestCluster, request_id: u64, meanwhile: impl FnOnce(&mut TestCluster)) {
@@ -28,8 +13,7 @@ fn overtake(cluster: &mut TestCluster, request_id: u64, meanwhile: impl FnOnce(&
     meanwhile(cluster);
     assert!(!cluster.responses.contains_key(&request_id), "the write must still be waiting");
     cluster.network.extend(replies);
-    cluster.deliver_all();
-    cluster.wait_response(request_id).unwrap_put();
+    cluster.finish(request_id).unwrap_put();
 }
 
 #[test]
@@ -78,7 +62,7 @@ fn delete_replaces_concurrent_deletes_but_no_concurrent_value() {
     let (mut cluster, k) = (three_nodes(), address("k"));
     cluster.send_put(0, &overwrite_request(&k, 1, "added"));
     for id in 2..10 {
-        cluster.send_put(0, &delete_request(&k, id));
+        cluster.send_put(0, &blind_delete_request(&k, id));
     }
     cluster.deliver_all();
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["added"]);
@@ -125,9 +109,7 @@ fn overwrite_without_a_read_quorum_is_not_replaceable() {
         let (mut cluster, k) = (three_nodes(), address("k"));
         cluster.inject_bug(bug);
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::PreRead));
-        cluster
-            .put(0, &PutRequest { consistency: Consistency::sloppy(1), ..overwrite_request(&k, 1, "v") })
-            .unwrap_put();
+        cluster.put(0, &overwrite_request(&k, 1, "v").sloppy(1)).unwrap_put();
         assert_eq!(cluster.stored_item(1, &k).versions()[0].conflicts.replaceable, bug.is_some());
     }
 }

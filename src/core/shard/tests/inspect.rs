@@ -1,14 +1,9 @@
 //! Tests of inspect requests, which return the header of a node's own copy of an item and change nothing.
 
-use bytes::Bytes;
-use quorate_protocol::epoch::Verification;
-use quorate_protocol::replica::ItemKey;
-use quorate_protocol::ring::{KeyHash, PreferenceList, partition_of};
-use quorate_protocol::types::{Address, Consistency, Durability};
 use quorate_protocol::version::ItemHeader;
 use quorate_protocol::wire::{InspectReply, InspectResult};
 
-use super::cluster::{TestCluster, address, put_request};
+use super::*;
 
 const LARGE: usize = 9_000;
 
@@ -25,7 +20,7 @@ fn decode_header(reply: &InspectReply) -> (ItemHeader, Vec<usize>) {
 
 #[test]
 fn inspect_returns_local_copy_without_contacting_peers() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, &"x".repeat(LARGE), &Bytes::new())).unwrap_put();
     cluster.drop_filter = Box::new(|packet| packet.to == 2);
@@ -42,7 +37,7 @@ fn inspect_returns_local_copy_without_contacting_peers() {
 
 #[test]
 fn inspect_distinguishes_absent_unreadable_and_unverified() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let k = address("k");
     let nothing = InspectReply { result: InspectResult::Absent, unverified: false, hinted: false };
     assert_eq!(inspect(&mut cluster, 0, &k), nothing);
@@ -63,7 +58,7 @@ fn inspect_distinguishes_absent_unreadable_and_unverified() {
 
 #[test]
 fn inspect_waits_for_disk_read_and_fails_after_deadline() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.nodes[0].disk.slow = true;
@@ -102,10 +97,7 @@ fn inspect_on_fallback_returns_its_hints() {
     let nothing = InspectReply { result: InspectResult::Absent, unverified: false, hinted: true };
     assert_eq!(inspect(&mut cluster, fallback, &k), nothing);
     cluster.crash(down);
-    let put = quorate_protocol::wire::PutRequest {
-        consistency: Consistency::sloppy(3),
-        ..put_request(&k, 1, "kept", &Bytes::new())
-    };
+    let put = put_request(&k, 1, "kept", &Bytes::new()).sloppy(3);
     cluster.put(owner, &put).unwrap_put();
     let kept = inspect(&mut cluster, fallback, &k);
     assert!(kept.hinted);

@@ -1,56 +1,33 @@
 //! Tests of basic reads and writes and of the core invariants. A prefix such as `i3_` names the invariant in
 //! `src/docs/internals/invariants.md` that a test checks.
 
-use std::time::Duration;
+use quorate_protocol::membership::ClockBounds;
 
-use bytes::Bytes;
-use quorate_protocol::membership::{ClockBounds, ClockSkew};
-use quorate_protocol::types::{Address, Consistency, Durability, NodeId, WallTime, WriteId};
-use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{Body, FailureCode, Kind, PutRequest, WriteMode};
-
-use super::cluster::{TestCluster, TestDisk, address, put_request, table_address, values};
-
-fn three_nodes() -> TestCluster {
-    TestCluster::new(3, 3, Durability::Os)
-}
-
-fn no_context() -> Bytes {
-    Bytes::new()
-}
-
-fn delete_request(address: &Address, id: u128, mode: WriteMode, token: &Bytes) -> PutRequest {
-    let checksum = checksum(address, WriteId::new(id), true, b"");
-    PutRequest { mode, checksum, value: no_context(), ..put_request(address, id, "", token) }
-}
+use super::*;
 
 #[test]
 fn value_put_at_one_node_is_read_at_every_other() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let reply = cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    let reply = cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     assert!(reply.stored.primaries() >= 2);
     assert_eq!(reply.stored.fallbacks(), 0);
     assert_eq!(reply.stored.fsynced(), 0, "no copy may be reported as fsynced with durability `os`");
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"]);
-    }
+    assert_all_read(&mut cluster, &k, 2, &["v"]);
 }
 
 #[test]
 fn concurrent_puts_create_siblings_that_a_later_put_resolves() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put();
     let seen = cluster.get(1, &k, 2).unwrap_get().token;
     cluster.put(0, &put_request(&k, 2, "a", &seen)).unwrap_put();
     cluster.put(1, &put_request(&k, 3, "b", &seen)).unwrap_put();
     let both = cluster.get(2, &k, 2).unwrap_get();
     assert_eq!(values(&both), ["a", "b"]);
     cluster.put(2, &put_request(&k, 4, "c", &both.token)).unwrap_put();
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["c"]);
-    }
+    assert_all_read(&mut cluster, &k, 2, &["c"]);
 }
 
 #[test]
@@ -59,9 +36,9 @@ fn delete_without_context_deletes_what_a_quorum_shows() {
     let k = address("k");
     // n1 misses the write, so its local copy is not enough to find the versions to delete.
     cluster.drop_filter = Box::new(|packet| packet.to == 0 && packet.frame.kind() == Some(Kind::Merge));
-    cluster.put(1, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    cluster.put(1, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.drop_filter = Box::new(|_| false);
-    let reply = cluster.put(0, &delete_request(&k, 2, WriteMode::DeleteCurrent, &no_context())).unwrap_put();
+    let reply = cluster.put(0, &blind_delete_request(&k, 2)).unwrap_put();
     assert_eq!(reply.versions, 0);
     for at in 0..3 {
         let got = cluster.get(at, &k, 2).unwrap_get();
@@ -75,9 +52,9 @@ fn delete_without_context_deletes_what_a_quorum_shows() {
 fn i1_lost_disk_does_not_reuse_dots() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let first = cluster.put(0, &put_request(&k, 1, "before", &no_context())).unwrap_put();
+    let first = cluster.put(0, &put_request(&k, 1, "before", &Bytes::new())).unwrap_put();
     cluster.swap_disk(0, TestDisk::default());
-    let second = cluster.put(0, &put_request(&k, 2, "after", &no_context())).unwrap_put();
+    let second = cluster.put(0, &put_request(&k, 2, "after", &Bytes::new())).unwrap_put();
     assert_ne!(first.dot.actor(), second.dot.actor());
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["after", "before"]);
 }
@@ -88,7 +65,7 @@ fn i1_lost_disk_does_not_reuse_dots() {
 fn i3_retry_at_any_owner_returns_original_dot() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let put = put_request(&k, 1, "v", &no_context());
+    let put = put_request(&k, 1, "v", &Bytes::new());
     let first = cluster.put(0, &put).unwrap_put();
     let again = cluster.put(0, &put).unwrap_put();
     let elsewhere = cluster.put(1, &put).unwrap_put();
@@ -104,7 +81,7 @@ fn i3_retry_at_any_owner_returns_original_dot() {
 fn i3_late_retry_does_not_resurrect_replaced_value() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let put = put_request(&k, 1, "old", &no_context());
+    let put = put_request(&k, 1, "old", &Bytes::new());
     let first = cluster.put(0, &put).unwrap_put();
     let seen = cluster.get(0, &k, 2).unwrap_get().token;
     cluster.put(0, &put_request(&k, 2, "new", &seen)).unwrap_put();
@@ -116,8 +93,7 @@ fn i3_late_retry_does_not_resurrect_replaced_value() {
             at + 1
         );
     }
-    cluster.crash(0);
-    cluster.boot(0, false);
+    cluster.restart(0);
     assert_eq!(cluster.put(0, &put).unwrap_put().dot, first.dot, "the recent-writes log must survive a restart");
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["new"]);
 }
@@ -128,9 +104,9 @@ fn i3_late_retry_does_not_resurrect_replaced_value() {
 fn i3_write_id_reused_after_delete_is_rejected() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let seen = cluster.get(0, &k, 2).unwrap_get().token;
-    cluster.put(0, &delete_request(&k, 2, WriteMode::Delete, &seen)).unwrap_put();
+    cluster.put(0, &delete_request(&k, 2, &seen)).unwrap_put();
     let seen = cluster.get(0, &k, 2).unwrap_get().token;
     for at in 0..3 {
         let failure = cluster.put(at, &put_request(&k, 1, "v", &seen)).unwrap_failure();
@@ -147,16 +123,15 @@ fn i3_write_id_reused_after_delete_is_rejected() {
 fn i3_id_of_replaced_write_is_rejected_for_different_value() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let first = cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
+    let first = cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put();
     cluster.put(0, &put_request(&k, 2, "new", &first.token)).unwrap_put();
     let again = |cluster: &mut TestCluster| {
-        let failure = cluster.put(0, &put_request(&k, 1, "newest", &no_context())).unwrap_failure();
+        let failure = cluster.put(0, &put_request(&k, 1, "newest", &Bytes::new())).unwrap_failure();
         assert_eq!(failure.code, FailureCode::Conflict);
         assert!(failure.message.contains("a different value"), "{failure}");
     };
     again(&mut cluster);
-    cluster.crash(0);
-    cluster.boot(0, false);
+    cluster.restart(0);
     again(&mut cluster);
 }
 
@@ -168,10 +143,10 @@ fn i3_write_id_reused_at_unaware_coordinator_loses_nothing() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 1);
-    cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let seen = cluster.get(0, &k, 2).unwrap_get().token;
     cluster.drop_filter = Box::new(|_| false);
-    cluster.put(0, &delete_request(&k, 2, WriteMode::Delete, &seen)).unwrap_put();
+    cluster.put(0, &delete_request(&k, 2, &seen)).unwrap_put();
     let seen = cluster.get(0, &k, 2).unwrap_get().token;
     let put = put_request(&k, 1, "v", &seen);
     let stored = cluster.put(1, &put).unwrap_put();
@@ -193,8 +168,8 @@ fn i3_write_id_reused_at_unaware_coordinator_loses_nothing() {
 fn i3_late_retry_of_delete_without_context_keeps_newer_value() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
-    let delete = delete_request(&k, 2, WriteMode::DeleteCurrent, &no_context());
+    cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put();
+    let delete = blind_delete_request(&k, 2);
     let first = cluster.put(0, &delete).unwrap_put();
     let seen = cluster.get(0, &k, 2).unwrap_get().token;
     cluster.put(0, &put_request(&k, 3, "new", &seen)).unwrap_put();
@@ -211,12 +186,10 @@ fn i3_late_retry_of_delete_without_context_keeps_newer_value() {
 fn i3_token_of_retried_delete_excludes_later_writes() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster
-        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "old", &no_context()) })
-        .unwrap_put();
-    let delete = delete_request(&k, 2, WriteMode::DeleteCurrent, &no_context());
+    cluster.put(0, &put_request(&k, 1, "old", &Bytes::new()).strict(3)).unwrap_put();
+    let delete = blind_delete_request(&k, 2);
     cluster.put(0, &delete).unwrap_put();
-    cluster.put(1, &put_request(&k, 3, "of another client", &no_context())).unwrap_put();
+    cluster.put(1, &put_request(&k, 3, "of another client", &Bytes::new())).unwrap_put();
     let again = cluster.put(0, &delete).unwrap_put();
     assert_eq!(again.versions, 1, "the other client's value must remain");
     cluster.put(0, &put_request(&k, 4, "next", &again.token)).unwrap_put();
@@ -231,21 +204,19 @@ fn i3_id_of_failed_delete_is_rejected_with_new_context() {
     for mode in [WriteMode::Delete, WriteMode::DeleteCurrent] {
         let mut cluster = three_nodes();
         let k = address("k");
-        let first = cluster
-            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v1", &no_context()) })
-            .unwrap_put();
-        let token = if mode == WriteMode::Delete { first.token.clone() } else { no_context() };
+        let first = cluster.put(0, &put_request(&k, 1, "v1", &Bytes::new()).strict(3)).unwrap_put();
+        let token = if mode == WriteMode::Delete { first.token.clone() } else { Bytes::new() };
         cluster.drop_filter =
             Box::new(|packet| (packet.to == 0 || packet.from == 0) && packet.frame.kind() == Some(Kind::Merge));
-        cluster.put(0, &delete_request(&k, 2, mode, &token)).unwrap_failure();
+        cluster.put(0, &PutRequest { mode, ..delete_request(&k, 2, &token) }).unwrap_failure();
         cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
         cluster.put(1, &put_request(&k, 3, "v2", &first.token)).unwrap_put();
         let seen = cluster.get(2, &k, 2).unwrap_get();
         assert_eq!(values(&seen), ["v2"]);
         cluster.drop_filter = Box::new(|_| false);
-        let failure = cluster.put(0, &delete_request(&k, 2, WriteMode::Delete, &seen.token)).unwrap_failure();
+        let failure = cluster.put(0, &delete_request(&k, 2, &seen.token)).unwrap_failure();
         assert_eq!(failure.code, FailureCode::Conflict, "{failure}");
-        cluster.put(0, &delete_request(&k, 4, WriteMode::Delete, &seen.token)).unwrap_put();
+        cluster.put(0, &delete_request(&k, 4, &seen.token)).unwrap_put();
         assert!(cluster.get(2, &k, 3).unwrap_get().versions.is_empty());
     }
 }
@@ -256,7 +227,7 @@ fn i3_id_of_failed_delete_is_rejected_with_new_context() {
 fn i3_write_with_duplicate_dots_is_returned_once() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let put = put_request(&k, 1, "v", &no_context());
+    let put = put_request(&k, 1, "v", &Bytes::new());
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
     let failure = cluster.put(0, &put).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
@@ -272,8 +243,8 @@ fn i3_write_with_duplicate_dots_is_returned_once() {
 fn write_id_reused_for_different_value_is_a_conflict() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
-    let failure = cluster.put(0, &put_request(&k, 1, "other", &no_context())).unwrap_failure();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
+    let failure = cluster.put(0, &put_request(&k, 1, "other", &Bytes::new())).unwrap_failure();
     assert_eq!(failure.code, FailureCode::Conflict);
     assert!(failure.message.contains("use a new ID for each write"), "{failure}");
 }
@@ -284,7 +255,7 @@ fn write_id_reused_for_different_value_is_a_conflict() {
 fn i4_unreadable_is_never_absent() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let key = cluster.item_key(&k);
     cluster.nodes[0].disk.failing_keys.push(key.clone());
     assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), ["v"], "the two other owners must form the quorum");
@@ -300,7 +271,7 @@ fn i4_unreadable_is_never_absent() {
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["w"]);
     cluster.nodes[1].disk.failing_keys.push(key.clone());
     cluster.nodes[2].disk.failing_keys.push(key);
-    let failure = cluster.put(0, &put_request(&k, 3, "x", &no_context())).unwrap_failure();
+    let failure = cluster.put(0, &put_request(&k, 3, "x", &Bytes::new())).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet, "the last owner gets a repeat, whose pre-read fails");
     assert!(failure.message.contains("an earlier attempt may still take effect"), "{failure}");
     assert!((0..3).all(|at| cluster.stored_item(at, &k).versions().iter().all(|version| version.value != "x")));
@@ -313,13 +284,11 @@ fn i4_unverified_node_does_not_count_toward_read_quorum() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge));
-    cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.drop_filter = Box::new(|_| false);
     cluster.swap_disk(0, TestDisk::default());
     // n1 lost the write and n3 never had it, so a quorum of these two would report the item as absent.
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "at n{}", at + 1);
-    }
+    assert_all_read(&mut cluster, &k, 2, &["v"]);
     cluster.crash(1);
     let failure = cluster.get(0, &address("other"), 2).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet, "one verified reply must not satisfy R = 2");
@@ -331,7 +300,7 @@ fn i4_unverified_node_does_not_count_toward_read_quorum() {
 fn i5_corrupt_copy_is_neither_returned_nor_replicated() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "value", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "value", &Bytes::new())).unwrap_put();
     let key = cluster.item_key(&k);
     for (at, value) in &mut cluster.nodes[0].disk.items {
         if at.1 == key {
@@ -340,18 +309,16 @@ fn i5_corrupt_copy_is_neither_returned_nor_replicated() {
             *value = corrupt.into();
         }
     }
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["value"]);
-    }
+    assert_all_read(&mut cluster, &k, 2, &["value"]);
     assert_eq!(cluster.stored_item(1, &k), cluster.stored_item(2, &k));
-    assert!(cluster.nodes[0].shard.as_ref().unwrap().counters().unreadable > 0);
+    assert!(counters(&cluster, 0).unreadable > 0);
 }
 
 #[test]
 fn i5_request_corrupted_in_transit_is_rejected() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let put = PutRequest { value: Bytes::from_static(b"w"), ..put_request(&k, 1, "v", &no_context()) };
+    let put = PutRequest { value: Bytes::from_static(b"w"), ..put_request(&k, 1, "v", &Bytes::new()) };
     let failure = cluster.put(0, &put).unwrap_failure();
     assert_eq!(failure.code, FailureCode::BadInput);
     assert!(cluster.stored_item(0, &k).is_empty());
@@ -363,7 +330,7 @@ fn i6_failed_commit_acknowledges_nothing() {
     let mut cluster = three_nodes();
     let k = address("k");
     let mut body = Vec::new();
-    put_request(&k, 1, "v", &no_context()).encode(&mut body);
+    put_request(&k, 1, "v", &Bytes::new()).encode(&mut body);
     let now = cluster.now;
     let header = quorate_protocol::wire::Header::new(Kind::Put, 7, 500, cluster.views[0].layout.id());
     let node = &mut cluster.nodes[0];
@@ -387,7 +354,7 @@ fn i7_acks_wait_for_fsync() {
     for node in &mut cluster.nodes {
         node.hold_fsync = true;
     }
-    let put = cluster.send_put(0, &put_request(&k, 1, "v", &no_context()));
+    let put = cluster.send_put(0, &put_request(&k, 1, "v", &Bytes::new()));
     cluster.deliver_all();
     let read = cluster.send_get(1, &k, 2);
     cluster.deliver_all();
@@ -400,8 +367,7 @@ fn i7_acks_wait_for_fsync() {
     cluster.deliver_all();
     assert!(cluster.responses.is_empty(), "one fsynced copy must not satisfy a quorum of 2");
     cluster.fsync(2);
-    cluster.deliver_all();
-    let reply = cluster.wait_response(put).unwrap_put();
+    let reply = cluster.finish(put).unwrap_put();
     assert_eq!(reply.stored.fsynced(), 2);
     assert_eq!(values(&cluster.wait_response(read).unwrap_get()), ["v"]);
 }
@@ -413,13 +379,13 @@ fn i7_failed_write_reports_stored_copies() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.crash(2);
-    let put = PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v", &no_context()) };
+    let put = put_request(&k, 1, "v", &Bytes::new()).strict(3);
     let failure = cluster.put(0, &put).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(failure.message.starts_with("write quorum not met: "), "{failure}");
     assert!(failure.message.contains("n3 did not acknowledge"), "{failure}");
     cluster.drop_filter = Box::new(|packet| packet.to == 1);
-    let failure = cluster.put(0, &put_request(&k, 2, "w", &no_context())).unwrap_failure();
+    let failure = cluster.put(0, &put_request(&k, 2, "w", &Bytes::new())).unwrap_failure();
     assert!(failure.message.contains("1 of 2 copies in 5"), "{failure}");
     assert!(failure.message.contains("the write is stored on n1 and may still take effect"), "{failure}");
     assert_eq!(failure.stored.len(), 1);
@@ -433,7 +399,7 @@ fn i9_strict_read_is_monotonic() {
     let k = address("k");
     // The write reaches n1 only and fails.
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
-    cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_failure();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_failure();
     cluster.drop_filter = Box::new(|_| false);
     let visible = cluster.get(0, &k, 2).unwrap_get();
     assert_eq!(values(&visible), ["v"]);
@@ -446,7 +412,7 @@ fn i9_strict_read_fails_if_write_back_fails() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
-    cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_failure();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_failure();
     let failure = cluster.get(0, &k, 2).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(failure.message.contains("the replicas differ"), "{failure}");
@@ -457,16 +423,14 @@ fn context_ahead_of_the_coordinator_makes_it_fetch() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 2);
-    cluster.put(0, &put_request(&k, 1, "a", &no_context())).unwrap_put();
-    cluster.put(0, &put_request(&k, 2, "b", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "a", &Bytes::new())).unwrap_put();
+    cluster.put(0, &put_request(&k, 2, "b", &Bytes::new())).unwrap_put();
     let one = cluster.get(1, &k, 2).unwrap_get();
     assert_eq!(values(&one), ["a", "b"]);
     cluster.drop_filter = Box::new(|_| false);
     cluster.put(2, &put_request(&k, 3, "c", &one.token)).unwrap_put();
-    assert_eq!(cluster.nodes[2].shard.as_ref().unwrap().counters().fetches, 1);
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["c"]);
-    }
+    assert_eq!(counters(&cluster, 2).fetches, 1);
+    assert_all_read(&mut cluster, &k, 3, &["c"]);
 }
 
 /// Regression test for a lost write that the simulator found (seed 17 at commit `sim: wire the command line`). Client
@@ -478,26 +442,24 @@ fn context_with_unfetchable_dot_does_not_drop_unseen_sibling() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 2);
-    cluster.put(0, &put_request(&k, 1, "of y", &no_context())).unwrap_put();
-    let own = cluster.put(0, &put_request(&k, 2, "of x", &no_context())).unwrap_put().token;
+    cluster.put(0, &put_request(&k, 1, "of y", &Bytes::new())).unwrap_put();
+    let own = cluster.put(0, &put_request(&k, 2, "of x", &Bytes::new())).unwrap_put().token;
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Read));
     let failure = cluster.put(2, &put_request(&k, 3, "of x again", &own)).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(failure.message.contains("nothing was written"), "{failure}");
     cluster.drop_filter = Box::new(|_| false);
     cluster.put(2, &put_request(&k, 3, "of x again", &own)).unwrap_put();
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["of x again", "of y"]);
-    }
+    assert_all_read(&mut cluster, &k, 3, &["of x again", "of y"]);
 }
 
 #[test]
 fn last_writer_wins_table_keeps_one_version() {
     let mut cluster = three_nodes();
     let k = table_address("latest", "k");
-    cluster.put(0, &put_request(&k, 1, "a", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "a", &Bytes::new())).unwrap_put();
     cluster.advance(Duration::from_millis(5));
-    cluster.put(1, &put_request(&k, 2, "b", &no_context())).unwrap_put();
+    cluster.put(1, &put_request(&k, 2, "b", &Bytes::new())).unwrap_put();
     for at in 0..3 {
         assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["b"]);
         assert_eq!(cluster.stored_item(at, &k).versions().len(), 1);
@@ -514,16 +476,16 @@ fn lww_item_with_future_timestamp_stays_writable_and_deletable() {
     cluster.nodes.iter_mut().for_each(|node| node.shard.as_mut().unwrap().set_clock_bounds(ClockBounds::NONE));
     let wall_time = cluster.now.wall_time;
     cluster.now.wall_time = WallTime::from_millis(wall_time.as_millis() + 365 * 24 * 3_600_000);
-    cluster.put(0, &put_request(&k, 1, "future", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "future", &Bytes::new())).unwrap_put();
     cluster.now.wall_time = wall_time;
     for at in 0..3 {
         let id = 10 * (at as u128 + 1);
-        cluster.put(at, &put_request(&k, id, "blind", &no_context())).unwrap_put();
+        cluster.put(at, &put_request(&k, id, "blind", &Bytes::new())).unwrap_put();
         let seen = cluster.get((at + 1) % 3, &k, 3).unwrap_get();
         assert_eq!(values(&seen), ["blind"]);
         cluster.put(at, &put_request(&k, id + 1, "seen", &seen.token)).unwrap_put();
         assert_eq!(values(&cluster.get((at + 1) % 3, &k, 3).unwrap_get()), ["seen"]);
-        cluster.put(at, &delete_request(&k, id + 2, WriteMode::DeleteCurrent, &no_context())).unwrap_put();
+        cluster.put(at, &blind_delete_request(&k, id + 2)).unwrap_put();
         assert!(cluster.get((at + 2) % 3, &k, 3).unwrap_get().versions.is_empty());
     }
 }
@@ -537,13 +499,13 @@ fn future_timestamp_passes_to_every_later_write() {
     cluster.nodes.iter_mut().for_each(|node| node.shard.as_mut().unwrap().set_clock_bounds(ClockBounds::NONE));
     let wall_time = cluster.now.wall_time;
     cluster.now.wall_time = WallTime::from_millis(wall_time.as_millis() + 365 * 24 * 3_600_000);
-    cluster.put(0, &put_request(&k, 1, "future", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "future", &Bytes::new())).unwrap_put();
     let future = cluster.stored_item(0, &k).hlc();
     cluster.now.wall_time = wall_time;
-    cluster.put(1, &PutRequest { mode: WriteMode::Replace, ..put_request(&k, 2, "next", &no_context()) }).unwrap_put();
+    cluster.put(1, &PutRequest { mode: WriteMode::Replace, ..put_request(&k, 2, "next", &Bytes::new()) }).unwrap_put();
     let next = cluster.stored_item(1, &k).hlc();
     assert!(next > future);
-    cluster.put(2, &delete_request(&k, 3, WriteMode::DeleteCurrent, &no_context())).unwrap_put();
+    cluster.put(2, &blind_delete_request(&k, 3)).unwrap_put();
     assert!(cluster.stored_item(2, &k).hlc() > next);
 }
 
@@ -557,35 +519,26 @@ fn node_with_wrong_clock_forwards_lww_writes() {
     for id in [2, 3] {
         clock_skew.record_sample(NodeId::new(id), right.wall_time, right.instant, right.instant);
     }
-    cluster.nodes[0].shard.as_mut().unwrap().set_clock_bounds(clock_skew.bounds());
+    cluster.shard_mut(0).set_clock_bounds(clock_skew.bounds());
     // Set the shared wall clock ahead only while n1 handles the request.
     let request_first = |cluster: &mut TestCluster, put: &PutRequest| {
         cluster.now.wall_time = WallTime::from_millis(right.wall_time.as_millis() + 24 * 3_600_000);
         let request_id = cluster.send_put(0, put);
         cluster.now.wall_time = right.wall_time;
-        cluster.deliver_all();
-        cluster.wait_response(request_id)
+        cluster.finish(request_id)
     };
-    request_first(&mut cluster, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    request_first(&mut cluster, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let stamp = cluster.stored_item(1, &k).hlc();
     assert!(
         stamp.ahead_of(right.wall_time) < Duration::from_secs(1),
         "another owner must assign the timestamp: {stamp:?}"
     );
     // Timestamps do not order siblings, so n1 still coordinates writes to a siblings table.
-    let dot = request_first(&mut cluster, &put_request(&address("k"), 2, "v", &no_context())).unwrap_put().dot;
-    assert_eq!(
-        cluster.nodes[0].shard.as_ref().unwrap().counters().forwarded_to_owner,
-        1,
-        "{dot} must not be forwarded"
-    );
+    let dot = request_first(&mut cluster, &put_request(&address("k"), 2, "v", &Bytes::new())).unwrap_put().dot;
+    assert_eq!(counters(&cluster, 0).forwarded_to_owner, 1, "{dot} must not be forwarded");
     cluster.crash(1);
     cluster.crash(2);
-    let failure = request_first(
-        &mut cluster,
-        &PutRequest { consistency: Consistency::strict(1), ..put_request(&k, 3, "w", &no_context()) },
-    )
-    .unwrap_failure();
+    let failure = request_first(&mut cluster, &put_request(&k, 3, "w", &Bytes::new()).strict(1)).unwrap_failure();
     assert_eq!(failure.code, FailureCode::Unreadable);
     assert!(failure.message.contains("clock of n1 is 86400 s ahead of those of most members"), "{failure}");
 }

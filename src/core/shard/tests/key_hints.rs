@@ -1,20 +1,7 @@
 //! Tests of key hints, and of the exchanges that wait for a bulk repair.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::types::{Address, Consistency, Durability};
-use quorate_protocol::version::checksum;
-use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Kind, PutRequest, WriteMode};
-
-use super::anti_entropy::{
-    assert_converged, drop_merges_to, heal_network, locate, put, run_exchanges, shard, three_nodes,
-};
-use super::cluster::{TestCluster, address, put_request};
-use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
+use super::*;
 use crate::anti_entropy::DEFERRAL_MAX;
-use crate::{Counters, DiskLevel, DiskSpace};
 
 fn with_key_hints() -> TestCluster {
     let mut cluster = TestCluster::new(3, 3, Durability::Sync);
@@ -68,7 +55,7 @@ fn every_way_of_missing_a_write_is_repaired_without_an_exchange() {
     for way in ["down", "send failed", "link lost", "timeout", "refused", "not missed"] {
         let (mut cluster, key) = (with_key_hints(), address("k"));
         let set_level = |cluster: &mut TestCluster, level| {
-            cluster.nodes[2].shard.as_mut().unwrap().set_disk_level(level, DiskSpace::default());
+            cluster.shard_mut(2).set_disk_level(level, DiskSpace::default());
         };
         match way {
             "down" => cluster.set_peer_up(0, 2, false),
@@ -112,11 +99,8 @@ fn every_way_of_missing_a_write_is_repaired_without_an_exchange() {
 fn key_hints_are_deduplicated_across_restarts_and_never_count_toward_w() {
     let mut cluster = with_key_hints();
     let keys = miss_writes(&mut cluster, 3);
-    cluster.crash(0);
-    cluster.boot(0, false);
-    cluster
-        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&keys[0], 9, "again", &Bytes::new()) })
-        .unwrap_failure();
+    cluster.restart(0);
+    cluster.put(0, &put_request(&keys[0], 9, "again", &Bytes::new()).strict(3)).unwrap_failure();
     assert_eq!((pending(&cluster), shard(&cluster, 0).hint_usage()), (3, (0, 0)));
     cluster.boot(2, false);
     run_exchanges(&mut cluster);
@@ -150,7 +134,7 @@ fn write_missed_during_a_delivery_keeps_its_key_hint() {
     cluster.boot(2, false);
     run_slowly(&mut cluster, &[Kind::MergeReply], 0, 2);
     let ack = cluster.network.pop_front().unwrap();
-    cluster.nodes[2].shard.as_mut().unwrap().set_disk_level(DiskLevel::Emergency, DiskSpace::default());
+    cluster.shard_mut(2).set_disk_level(DiskLevel::Emergency, DiskSpace::default());
     put(&mut cluster, 0, &keys[0], 2, &"v".repeat(1_000));
     cluster.deliver(ack);
     assert_eq!(pending(&cluster), 1);
@@ -175,9 +159,7 @@ fn key_hint_neither_delays_nor_undoes_a_purge() {
     cluster.crash(2);
     let token = cluster.put(0, &put_request(&key, 1, "value", &Bytes::new())).unwrap_put().token;
     cluster.boot(2, false);
-    let delete = put_request(&key, 2, "", &token);
-    let checksum = checksum(&key, delete.write_id, true, &[]);
-    cluster.put(1, &PutRequest { mode: WriteMode::Delete, checksum, ..delete }).unwrap_put();
+    cluster.put(1, &delete_request(&key, 2, &token)).unwrap_put();
     cluster.purge();
     assert_eq!(pending(&cluster), 1);
     cluster.nodes[0].disk.hold_hint_reads = false;
@@ -195,8 +177,7 @@ fn key_hints_for_a_former_owner_are_discarded() {
     cluster.boot(2, false);
     cluster.boot(3, false);
     cluster.nodes[0].disk.hold_hint_reads = true;
-    change_layout(&mut cluster, &[0, 1, 3]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 1, 3]);
     cluster.nodes[0].disk.hold_hint_reads = false;
     run_exchanges(&mut cluster);
     assert_eq!((pending(&cluster), shard(&cluster, 0).counters().key_hints_dropped), (0, 3));
@@ -224,7 +205,7 @@ fn no_exchange_repeats_the_work_of_a_slow_delivery() {
 
 #[test]
 fn large_exchange_defers_the_other_exchanges_of_its_partition() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let keys = miss_writes(&mut cluster, 1_000);
     cluster.boot(2, false);
     cluster.set_peer_up(1, 2, false);
@@ -240,7 +221,7 @@ fn large_exchange_defers_the_other_exchanges_of_its_partition() {
 #[test]
 fn endless_bulk_repair_delays_exchanges_for_a_bounded_time_and_verification_not_at_all() {
     for unverified in [false, true] {
-        let (mut cluster, key) = (three_nodes(Durability::Os), address("k"));
+        let (mut cluster, key) = (three_synced_nodes(Durability::Os), address("k"));
         put(&mut cluster, 0, &key, 1, "old");
         drop_merges_to(&mut cluster, 2);
         put(&mut cluster, 0, &key, 2, "new");

@@ -86,30 +86,8 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::rc::Rc;
-use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_protocol::types::{Consistency, Durability, WallTime, WriteId};
-use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
-
-use super::cluster::{TestCluster, TestDisk, address, put_request, table_address, values};
-use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
-
-fn three_nodes() -> TestCluster {
-    TestCluster::new(3, 3, Durability::Os)
-}
-
-fn no_context() -> Bytes {
-    Bytes::new()
-}
-
-/// Shifts the wall clocks of all nodes by `minutes`.
-pub(super) fn shift_clocks(cluster: &mut TestCluster, minutes: i64) {
-    let millis = i64::try_from(cluster.now.wall_time.as_millis()).unwrap() + minutes * 60_000;
-    cluster.now.wall_time = WallTime::from_millis(u64::try_from(millis).unwrap());
-}
+use super::*;
 
 /// Riak 2013 (aphyr 285): 30 to 70% of the acknowledged writes of concurrent clients were lost, although every write
 /// required all replicas. In Quorate, only a table that opts into LWW discards concurrent writes.
@@ -122,10 +100,7 @@ fn concurrent_writes_all_survive_unless_table_is_lww() {
         for at in 0..3_usize {
             let id = 1 + round * 6 + at as u128 * 2;
             for (key, id) in [(&kept, id), (&latest, id + 1)] {
-                let put = PutRequest {
-                    consistency: Consistency::strict(3),
-                    ..put_request(key, id, &format!("v{id}"), &no_context())
-                };
+                let put = put_request(key, id, &format!("v{id}"), &Bytes::new()).strict(3);
                 request_ids.push(cluster.send_put(at, &put));
             }
         }
@@ -147,13 +122,13 @@ fn restored_backup_does_not_reuse_dots() {
     for noticed in [true, false] {
         let mut cluster = three_nodes();
         let k = address("k");
-        cluster.put(0, &put_request(&k, 1, "backed up", &no_context())).unwrap_put();
+        cluster.put(0, &put_request(&k, 1, "backed up", &Bytes::new())).unwrap_put();
         let backup = cluster.nodes[0].disk.clone();
-        let second = cluster.put(0, &put_request(&k, 2, "after the backup", &no_context())).unwrap_put();
+        let second = cluster.put(0, &put_request(&k, 2, "after the backup", &Bytes::new())).unwrap_put();
         cluster.crash(0);
         cluster.nodes[0].disk = backup;
         cluster.boot(0, noticed);
-        let third = cluster.put(0, &put_request(&k, 3, "after the restore", &no_context())).unwrap_put();
+        let third = cluster.put(0, &put_request(&k, 3, "after the restore", &Bytes::new())).unwrap_put();
         assert_ne!(second.dot, third.dot);
         let all = values(&cluster.get(1, &k, 2).unwrap_get());
         assert_eq!(all, ["after the backup", "after the restore", "backed up"], "restore noticed: {noticed}");
@@ -167,16 +142,14 @@ fn restored_backup_does_not_reuse_dots() {
 fn replica_that_regains_lost_item_uses_new_actor() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let first = cluster.put(0, &put_request(&k, 1, "a", &no_context())).unwrap_put();
+    let first = cluster.put(0, &put_request(&k, 1, "a", &Bytes::new())).unwrap_put();
     cluster.swap_disk(0, TestDisk::bootstrapped(&cluster.views[0]));
-    cluster.put(1, &put_request(&k, 2, "b", &no_context())).unwrap_put();
+    cluster.put(1, &put_request(&k, 2, "b", &Bytes::new())).unwrap_put();
     assert!(cluster.stored_item(0, &k).knows(first.dot), "replication must return n1's own earlier write");
     let seen = cluster.get(1, &k, 2).unwrap_get().token;
     let third = cluster.put(0, &put_request(&k, 3, "c", &seen)).unwrap_put();
     assert_ne!(first.dot.actor(), third.dot.actor());
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["c"], "at n{}", at + 1);
-    }
+    assert_all_read(&mut cluster, &k, 2, &["c"]);
 }
 
 /// `riak_kv`#847: after one failed handoff, a fallback did not retry until it was restarted. Months later, the old
@@ -186,16 +159,13 @@ fn failed_handoff_is_retried_and_late_hint_overwrites_nothing() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let (fallback, target) = (fallbacks[0], owners[2]);
     cluster.crash(target);
-    cluster.put(owners[0], &sloppy_put(&k, 1, "old", &no_context())).unwrap_put();
+    cluster.put(owners[0], &sloppy_put(&k, 1, "old", &Bytes::new())).unwrap_put();
     assert_eq!(cluster.nodes[fallback].disk.hints().len(), 1);
     cluster.drop_filter = Box::new(move |packet| packet.from == fallback && packet.to == target);
     cluster.boot(target, false);
     let seen = cluster.get(owners[0], &k, 2).unwrap_get().token;
     cluster.put(owners[0], &put_request(&k, 2, "new", &seen)).unwrap_put();
-    for _ in 0..12 {
-        cluster.advance(Duration::from_secs(600));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(12, Duration::from_secs(600));
     assert_eq!(hint_count(&cluster), 1, "the hint must survive hours of failed deliveries");
     cluster.drop_filter = Box::new(|_| false);
     for _ in 0..10 {
@@ -214,10 +184,10 @@ fn failed_handoff_is_retried_and_late_hint_overwrites_nothing() {
 fn wall_clock_does_not_order_writes_in_siblings_table() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "ahead", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "ahead", &Bytes::new())).unwrap_put();
     let seen = cluster.get(1, &k, 2).unwrap_get().token;
     shift_clocks(&mut cluster, -600);
-    cluster.put(1, &put_request(&k, 2, "behind", &no_context())).unwrap_put();
+    cluster.put(1, &put_request(&k, 2, "behind", &Bytes::new())).unwrap_put();
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["ahead", "behind"], "concurrent writes must both survive");
     cluster.put(2, &put_request(&k, 3, "after", &seen)).unwrap_put();
     assert_eq!(
@@ -233,13 +203,11 @@ fn wall_clock_does_not_order_writes_in_siblings_table() {
 fn lww_write_after_read_wins_despite_clock_skew() {
     let mut cluster = three_nodes();
     let k = table_address("latest", "k");
-    cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put();
     let seen = cluster.get(1, &k, 2).unwrap_get().token;
     shift_clocks(&mut cluster, -4);
     cluster.put(1, &put_request(&k, 2, "new", &seen)).unwrap_put();
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["new"], "at n{}", at + 1);
-    }
+    assert_all_read(&mut cluster, &k, 3, &["new"]);
 }
 
 /// Aerospike 3.99 (Jepsen 2018): a node that resumed after a 27 s pause discarded the writes that other nodes had
@@ -248,7 +216,7 @@ fn lww_write_after_read_wins_despite_clock_skew() {
 fn paused_coordinator_neither_acknowledges_nor_drops_writes() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put();
     let seen = cluster.get(0, &k, 3).unwrap_get().token;
     let paused = cluster.send_put(0, &put_request(&k, 2, "slept", &seen));
     // The coordinator's frames are still in its socket buffer when it pauses.
@@ -264,9 +232,7 @@ fn paused_coordinator_neither_acknowledges_nor_drops_writes() {
     cluster.drop_filter = Box::new(|_| false);
     cluster.network.extend(unsent);
     cluster.deliver_all();
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["awake", "slept"], "at n{}", at + 1);
-    }
+    assert_all_read(&mut cluster, &k, 3, &["awake", "slept"]);
 }
 
 /// `riak_kv`#1865: actor IDs were derived from the node name and the time. Two partitions that started in the same tick
@@ -279,12 +245,11 @@ fn nodes_started_simultaneously_use_different_actors() {
     let mut id = 0;
     for _ in 0..5 {
         for at in 0..3 {
-            cluster.crash(at);
-            cluster.boot(at, false);
+            cluster.restart(at);
         }
         for at in 0..3 {
             id += 1;
-            let reply = cluster.put(at, &put_request(&address(&format!("k{at}")), id, "v", &no_context())).unwrap_put();
+            let reply = cluster.put(at, &put_request(&address(&format!("k{at}")), id, "v", &Bytes::new())).unwrap_put();
             assert!(actors.insert(reply.dot.actor()), "the actor of {} was used before", reply.dot);
         }
     }
@@ -296,18 +261,10 @@ fn nodes_started_simultaneously_use_different_actors() {
 #[test]
 fn replicated_tombstone_keeps_its_dot_and_traffic_stops() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
-    cluster.put(owners[0], &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    cluster.put(owners[0], &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let seen = cluster.get(owners[0], &k, 3).unwrap_get().token;
     cluster.crash(owners[2]);
-    let write_id = WriteId::new(2);
-    let delete = PutRequest {
-        mode: WriteMode::Delete,
-        consistency: Consistency::sloppy(0),
-        checksum: checksum(&k, write_id, true, b""),
-        value: no_context(),
-        ..put_request(&k, 2, "", &seen)
-    };
-    let deleted = cluster.put(owners[0], &delete).unwrap_put().dot;
+    let deleted = cluster.put(owners[0], &delete_request(&k, 2, &seen).sloppy(0)).unwrap_put().dot;
     assert_eq!(hint_count(&cluster), 1, "one copy must be stored as a hint");
     cluster.boot(owners[2], false);
     run_handoff(&mut cluster);
@@ -335,7 +292,7 @@ fn replicated_tombstone_keeps_its_dot_and_traffic_stops() {
 #[test]
 fn forwarded_write_gets_one_dot() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-    let request_id = cluster.send_put(fallbacks[0], &put_request(&k, 1, "v", &no_context()));
+    let request_id = cluster.send_put(fallbacks[0], &put_request(&k, 1, "v", &Bytes::new()));
     let forwarded = cluster.network.front().cloned().unwrap();
     assert_eq!(forwarded.frame.kind(), Some(Kind::Put), "the put must be forwarded to an owner");
     // Duplicate the forwarded put, and also deliver it to a node that is not an owner.
@@ -343,8 +300,7 @@ fn forwarded_write_gets_one_dot() {
     misrouted.to = fallbacks[1];
     cluster.network.push_back(forwarded);
     cluster.network.push_back(misrouted);
-    cluster.deliver_all();
-    let reply = cluster.wait_response(request_id).unwrap_put();
+    let reply = cluster.finish(request_id).unwrap_put();
     for at in owners {
         let dots: Vec<_> = cluster.stored_item(at, &k).versions().iter().map(|version| version.dot).collect();
         assert_eq!(dots, [reply.dot], "at n{}", at + 1);
@@ -358,11 +314,10 @@ fn forwarded_write_gets_one_dot() {
 fn vector_with_many_actors_is_not_truncated() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "v1", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "v1", &Bytes::new())).unwrap_put();
     let first = cluster.get(1, &k, 2).unwrap_get().token;
     for id in 2..=120 {
-        cluster.crash(0);
-        cluster.boot(0, false);
+        cluster.restart(0);
         let seen = cluster.get(1, &k, 2).unwrap_get().token;
         cluster.put(0, &put_request(&k, id, &format!("v{id}"), &seen)).unwrap_put();
     }

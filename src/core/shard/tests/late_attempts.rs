@@ -1,18 +1,6 @@
 //! Tests of the rules that keep an abandoned attempt from undoing later writes (see `requests::write_order`).
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::types::{Address, Consistency, Durability, WallTime, WriteId};
-use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
-
-use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
-use super::cluster::{TestCluster, address, put_request, table_address};
-use super::hinted_handoff::{KeyFixture, five_nodes, sloppy_put};
-use super::overwrite::{generated_overwrite, overwrite_request};
-use super::purge::{assert_values, delete, delete_request, isolate};
-use crate::InjectedBug;
+use super::*;
 
 /// A write ID without a time.
 const RANDOM_ID: u128 = u128::MAX / 3;
@@ -20,7 +8,7 @@ const RANDOM_ID: u128 = u128::MAX / 3;
 /// Returns a new overwrite that a coordinator stores even if it is cut off. Its ID is later than all earlier ones.
 fn lone_overwrite(cluster: &mut TestCluster, address: &Address, value: &str) -> PutRequest {
     cluster.advance(Duration::from_millis(5));
-    PutRequest { consistency: Consistency::sloppy(1), ..generated_overwrite(cluster, address, value) }
+    generated_overwrite(cluster, address, value).sloppy(1)
 }
 
 fn patch(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
@@ -36,7 +24,7 @@ fn converge(cluster: &mut TestCluster) {
 #[test]
 fn unchecked_attempt_does_not_outrank_a_write_that_it_has_missed() {
     for bug in [None, Some(InjectedBug::StampUncheckedAtArrival)] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = table_address("latest", "k");
         cluster.inject_bug(bug);
         isolate(&mut cluster, 2);
@@ -59,7 +47,7 @@ fn unchecked_attempt_spares_a_newer_version_of_its_coordinator() {
         ("latest", None, &["later"]),
         ("latest", Some(InjectedBug::StampAboveItem), &["retried"]),
     ] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = table_address(table, "k");
         cluster.inject_bug(bug);
         isolate(&mut cluster, 2);
@@ -76,7 +64,7 @@ fn unchecked_attempt_spares_a_newer_version_of_its_coordinator() {
 #[test]
 fn checked_attempt_is_stamped_at_arrival_whatever_the_clients_clock() {
     for bug in [None, Some(InjectedBug::StampCheckedWithIdTime)] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = table_address("latest", "k");
         cluster.inject_bug(bug);
         let put = generated_overwrite(&cluster, &k, "v");
@@ -91,7 +79,7 @@ fn checked_attempt_is_stamped_at_arrival_whatever_the_clients_clock() {
 #[test]
 fn overwrite_is_stamped_above_a_found_version_that_an_update_replaces_first() {
     for bug in [None, Some(InjectedBug::StampBelowPreRead)] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = address("k");
         cluster.inject_bug(bug);
         // Writes within one millisecond move the timestamp ahead of the clock.
@@ -105,8 +93,7 @@ fn overwrite_is_stamped_above_a_found_version_that_an_update_replaces_first() {
         let update_id = WriteId::generate(cluster.now.wall_time, 5);
         cluster.put(0, &patch(&k, update_id.as_u128(), "update", &read.token)).unwrap_put();
         cluster.network.extend(replies);
-        cluster.deliver_all();
-        let dot = cluster.wait_response(overwrite).unwrap_put().dot;
+        let dot = cluster.finish(overwrite).unwrap_put().dot;
         assert_values(&mut cluster, &k, &["replacement", "update"]);
         assert_eq!(cluster.stored_item(0, &k).version(dot).unwrap().hlc > found, bug.is_none());
     }
@@ -114,7 +101,7 @@ fn overwrite_is_stamped_above_a_found_version_that_an_update_replaces_first() {
 
 #[test]
 fn id_from_a_fast_clock_is_capped_by_the_arrival() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let arrival = cluster.now.wall_time;
     let id = WriteId::generate(WallTime::from_millis(arrival.as_millis() + 60_000), 1);
@@ -128,11 +115,11 @@ fn coordinator_that_is_cut_off_stores_nothing() {
     for bug in [None, Some(InjectedBug::WriteAlone)] {
         for put in [overwrite_request(&k, 1, "v"), patch(&k, 1, "v", &Bytes::new())] {
             for knows_it in [false, true] {
-                let mut cluster = three_nodes(Durability::Os);
+                let mut cluster = three_synced_nodes(Durability::Os);
                 cluster.inject_bug(bug);
                 isolate(&mut cluster, 2);
                 (0..2).for_each(|peer| cluster.set_peer_up(2, peer, !knows_it));
-                let put = PutRequest { consistency: Consistency::sloppy(0), ..put.clone() };
+                let put = put.clone().sloppy(0);
                 let failure = cluster.put(2, &put).unwrap_failure();
                 assert_eq!(failure.code, FailureCode::QuorumNotMet);
                 assert_eq!(
@@ -148,9 +135,9 @@ fn coordinator_that_is_cut_off_stores_nothing() {
 
 #[test]
 fn attempt_without_a_time_needs_a_quorum_to_replace_or_outrank() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
-    let lone = |put| PutRequest { consistency: Consistency::sloppy(1), ..put };
+    let lone = |put: PutRequest| put.sloppy(1);
     cluster.send_put(0, &put_request(&k, RANDOM_ID, "old", &Bytes::new()));
     assert_eq!(cluster.network[0].frame.kind(), Some(Kind::PreRead));
     cluster.deliver_all();
@@ -168,11 +155,11 @@ fn attempt_without_a_time_needs_a_quorum_to_replace_or_outrank() {
 /// Stamped at the cut, the late replacement of a record would outrank the updates that followed its acknowledgment.
 #[test]
 fn unchecked_overwrite_from_before_the_cut_fails() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let generated = lone_overwrite(&mut cluster, &k, "late");
     let uuid = WriteId::new(generated.write_id.as_u128() >> 80 << 80);
-    let supplied = PutRequest { consistency: Consistency::sloppy(1), ..overwrite_request(&k, uuid.as_u128(), "late") };
+    let supplied = overwrite_request(&k, uuid.as_u128(), "late").sloppy(1);
     assert!(cluster.next_epoch());
     isolate(&mut cluster, 2);
     for late in [generated, supplied] {
@@ -187,9 +174,7 @@ fn hint_does_not_end_the_pre_read_of_a_blind_delete() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.crash(owners[2]);
     cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
-    let put = sloppy_put(&k, RANDOM_ID, "", &Bytes::new());
-    let checksum = checksum(&k, put.write_id, true, &[]);
-    let request = cluster.send_repeat(owners[0], &PutRequest { mode: WriteMode::DeleteCurrent, checksum, ..put });
+    let request = cluster.send_repeat(owners[0], &blind_delete_request(&k, RANDOM_ID).sloppy(0));
     let slow = cluster.network.pop_front().unwrap();
     assert_eq!((slow.to, slow.frame.kind()), (owners[1], Some(Kind::PreRead)));
     while !cluster.network.iter().any(|packet| packet.frame.kind() == Some(Kind::Read)) {
@@ -198,14 +183,13 @@ fn hint_does_not_end_the_pre_read_of_a_blind_delete() {
     }
     cluster.deliver_all();
     cluster.deliver(slow);
-    cluster.deliver_all();
-    assert_eq!(cluster.wait_response(request).unwrap_put().versions, 0);
+    assert_eq!(cluster.finish(request).unwrap_put().versions, 0);
 }
 
 /// The cut of a new cluster is zero, so it does not rule out a random ID that reads as a time long ago.
 #[test]
 fn id_older_than_a_day_has_no_time() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let put = lone_overwrite(&mut cluster, &table_address("latest", "k"), "v");
     cluster.jump_time(Duration::from_secs(25 * 3_600));
     isolate(&mut cluster, 2);
@@ -216,7 +200,7 @@ fn id_older_than_a_day_has_no_time() {
 #[test]
 fn delete_drops_a_stranded_update_with_other_bytes() {
     for bug in [None, Some(InjectedBug::KeepReceiptsOpen)] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = address("k");
         cluster.inject_bug(bug);
         let absent = cluster.get(2, &k, 2).unwrap_get().token;
@@ -233,12 +217,12 @@ fn delete_drops_a_stranded_update_with_other_bytes() {
 #[test]
 fn update_keeps_a_duplicate_that_holds_another_change() {
     for bug in [None, Some(InjectedBug::PatchClosesReceipts)] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = address("k");
         cluster.inject_bug(bug);
         let absent = cluster.get(2, &k, 2).unwrap_get().token;
         isolate(&mut cluster, 2);
-        let other = PutRequest { consistency: Consistency::sloppy(1), ..patch(&k, 1, "other", &absent) };
+        let other = patch(&k, 1, "other", &absent).sloppy(1);
         let other = cluster.put(2, &other).unwrap_put().token;
         cluster.put(2, &patch(&k, 2, "other+retried", &other)).unwrap_failure();
         let retried = cluster.repeat(0, &patch(&k, 2, "retried", &absent)).unwrap_put().token;
@@ -251,7 +235,7 @@ fn update_keeps_a_duplicate_that_holds_another_change() {
 /// A late attempt has read a later write, whose record has the receipt, and its coordinator is then cut off.
 #[test]
 fn update_fails_if_its_coordinator_cannot_fetch_what_it_has_read() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     isolate(&mut cluster, 2);
     let retried = cluster.repeat(0, &patch(&k, 1, "retried", &Bytes::new())).unwrap_put().token;
@@ -265,13 +249,13 @@ fn update_fails_if_its_coordinator_cannot_fetch_what_it_has_read() {
 #[test]
 fn overwrites_whose_attempts_replace_each_other_are_not_all_lost() {
     for bug in [None, Some(InjectedBug::DropEveryDuplicate)] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = address("k");
         cluster.inject_bug(bug);
         cluster.drop_filter = Box::new(|_| true);
         let [a, b] = [(1, "a"), (2, "b")].map(|(unique, value)| {
             let id = WriteId::generate(cluster.now.wall_time, unique).as_u128();
-            PutRequest { consistency: Consistency::sloppy(1), ..overwrite_request(&k, id, value) }
+            overwrite_request(&k, id, value).sloppy(1)
         });
         for (at, repeat, first) in [(0, &a, &b), (2, &b, &a)] {
             cluster.repeat(at, repeat).unwrap_put();
@@ -285,12 +269,11 @@ fn overwrites_whose_attempts_replace_each_other_are_not_all_lost() {
 /// Each coordinator closes the receipt of a write that the other executes last. n1 does so with a wrong clock.
 #[test]
 fn delete_after_a_wrong_clock_survives_a_cycle_of_duplicates() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     cluster.drop_filter = Box::new(|_| true);
     let delete_id = WriteId::generate(cluster.now.wall_time, 1).as_u128();
-    let delete =
-        |token: &Bytes| PutRequest { consistency: Consistency::sloppy(1), ..delete_request(&k, delete_id, token) };
+    let delete = |token: &Bytes| delete_request(&k, delete_id, token).sloppy(1);
     let retried = lone_overwrite(&mut cluster, &k, "retried");
     cluster.repeat(2, &delete(&Bytes::new())).unwrap_put();
     cluster.put(2, &retried).unwrap_put();
@@ -312,7 +295,7 @@ fn delete_after_a_wrong_clock_survives_a_cycle_of_duplicates() {
 /// Next to a sibling, the context that a put returns covers only the new version, and not the dot of the receipt.
 #[test]
 fn put_takes_over_the_receipts_that_its_predecessor_closed() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "sibling", &Bytes::new())).unwrap_put();
     let mut token = cluster.repeat(0, &put_request(&k, 2, "retried", &Bytes::new())).unwrap_put().token;

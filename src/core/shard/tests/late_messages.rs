@@ -1,34 +1,10 @@
 //! Tests of disk reads, replicated copies and acknowledgments that are stale when they arrive. Mishandling them would
 //! lose an acknowledged write or resurrect a deleted value.
 
-use std::cell::RefCell;
-use std::rc::Rc;
-use std::time::Duration;
-
-use bytes::Bytes;
 use quorate_protocol::replica::ReadError;
-use quorate_protocol::types::{Address, Consistency, Durability, WriteId};
-use quorate_protocol::version::{CausalContext, checksum};
-use quorate_protocol::wire::{Body, FailureCode, Kind, PutRequest, WriteMode};
+use quorate_protocol::version::CausalContext;
 
-use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, table_address, values};
-use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_get, sloppy_put};
-use super::purge::{find_packet, run_until_packet};
-use crate::InjectedBug;
-
-fn no_context() -> Bytes {
-    Bytes::new()
-}
-
-fn delete_request(address: &Address, id: u128) -> PutRequest {
-    let checksum = checksum(address, WriteId::new(id), true, b"");
-    PutRequest {
-        mode: WriteMode::DeleteCurrent,
-        checksum,
-        value: no_context(),
-        ..put_request(address, id, "", &no_context())
-    }
-}
+use super::*;
 
 /// Completes a node's oldest pending disk read with `stored`, which may be stale.
 fn complete_lookup(cluster: &mut TestCluster, at: usize, stored: Result<Option<Bytes>, ReadError>) {
@@ -43,43 +19,38 @@ fn complete_lookup(cluster: &mut TestCluster, at: usize, stored: Result<Option<B
 /// the second write. The second write used to be acknowledged and then lost on all three nodes after the next exchange.
 #[test]
 fn stale_disk_read_does_not_overwrite_concurrent_write() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
-    cluster.put(1, &put_request(&k, 1, "old", &no_context())).unwrap_put();
+    cluster.put(1, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put();
     let seen = cluster.get(1, &k, 2).unwrap_get().token;
     cluster.drop_filter = Box::new(|_| false);
 
     cluster.nodes[0].disk.slow = true;
     let overwrite = cluster.send_put(0, &put_request(&k, 2, "over the old one", &seen));
-    let sibling = cluster.send_put(0, &put_request(&k, 3, "another", &no_context()));
+    let sibling = cluster.send_put(0, &put_request(&k, 3, "another", &Bytes::new()));
     complete_lookup(&mut cluster, 0, Ok(None));
     while !cluster.nodes[0].disk.pending_reads.is_empty() {
         cluster.deliver_all();
         complete_lookup(&mut cluster, 0, Ok(None));
     }
     cluster.nodes[0].disk.slow = false;
-    cluster.deliver_all();
-    cluster.wait_response(overwrite).unwrap_put();
+    cluster.finish(overwrite).unwrap_put();
     cluster.wait_response(sibling).unwrap_put();
     run_handoff(&mut cluster);
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["another", "over the old one"], "at n{}", at + 1);
-    }
+    assert_all_read(&mut cluster, &k, 2, &["another", "over the old one"]);
 }
 
 /// A strict read has an old copy, so the tombstone must not be purged before the read gets its other reply.
 #[test]
 fn slow_read_does_not_return_value_deleted_before_it_started() {
     for bug in [None, Some(InjectedBug::ReportUndrained)] {
-        let mut cluster = TestCluster::new(3, 3, Durability::Os);
+        let mut cluster = three_nodes();
         cluster.inject_bug(bug);
         let k = address("k");
-        cluster
-            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "deleted", &no_context()) })
-            .unwrap_put();
+        cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new()).strict(3)).unwrap_put();
         cluster.drop_filter = Box::new(|packet| packet.to == 2 || packet.from == 2);
-        cluster.put(0, &delete_request(&k, 2)).unwrap_put();
+        cluster.put(0, &blind_delete_request(&k, 2)).unwrap_put();
         assert_eq!(cluster.stored_item(2, &k).versions().len(), 1, "n3 must have missed the delete");
 
         cluster.budget_ms = 60_000;
@@ -116,10 +87,7 @@ fn copy_lost_before_write_reaches_quorum_is_not_counted() {
             let is_request = matches!(packet.frame.kind(), Some(Kind::Put | Kind::Merge));
             packet.frame.kind() == Some(Kind::Hint) || packet.from == fallback && is_request && !merge_to_lost
         });
-        let written = cluster.send_put(
-            fallback,
-            &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "v", &no_context()) },
-        );
+        let written = cluster.send_put(fallback, &put_request(&k, 1, "v", &Bytes::new()).sloppy(3));
         let merge = run_until_packet(&mut cluster, Kind::Merge, late);
         cluster.deliver_all();
         assert_eq!(cluster.stored_item(lost, &k).versions().len(), 1, "one owner must have stored the write");
@@ -144,12 +112,10 @@ fn copy_lost_before_write_reaches_quorum_is_not_counted() {
 /// overwrite without a context would have lost its value in the same way.
 #[test]
 fn delete_coordinated_by_two_owners_in_turn_gets_one_dot() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let k = address("k");
-    cluster
-        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v", &no_context()) })
-        .unwrap_put();
-    let delete = delete_request(&k, 2);
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new()).strict(3)).unwrap_put();
+    let delete = blind_delete_request(&k, 2);
     // The first owner's tombstone reaches only the third owner, and the acknowledgment is lost.
     cluster.drop_filter = Box::new(|packet| packet.to == 1 || packet.frame.kind() == Some(Kind::MergeReply));
     assert_eq!(cluster.put(0, &delete).unwrap_failure().code, FailureCode::QuorumNotMet);
@@ -172,20 +138,17 @@ fn delete_coordinated_by_two_owners_in_turn_gets_one_dot() {
 /// reported the item as absent.
 #[test]
 fn empty_replica_stays_unverified_during_peers_transient_read_error() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
-    cluster.put(1, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    cluster.put(1, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(2);
     cluster.nodes[2].disk = TestDisk::default();
     let key = cluster.item_key(&k);
     cluster.nodes[1].disk.failing_keys.push(key);
     cluster.drop_filter = Box::new(|_| false);
     cluster.boot(2, true);
-    for _ in 0..24 {
-        cluster.advance(Duration::from_millis(500));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(24, Duration::from_millis(500));
     assert_eq!(
         cluster.get(0, &k, 2).unwrap_failure().code,
         FailureCode::QuorumNotMet,
@@ -194,9 +157,7 @@ fn empty_replica_stays_unverified_during_peers_transient_read_error() {
     cluster.nodes[1].disk.failing_keys.clear();
     run_handoff(&mut cluster);
     run_handoff(&mut cluster);
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "at n{}", at + 1);
-    }
+    assert_all_read(&mut cluster, &k, 2, &["v"]);
 }
 
 /// Regression test. A client's first node is busy, so the client also sends its write to a second node, receives an
@@ -208,9 +169,9 @@ fn empty_replica_stays_unverified_during_peers_transient_read_error() {
 #[test]
 fn delayed_duplicate_lww_write_does_not_beat_later_write() {
     for (deletes, stopped) in [(false, false), (true, false), (false, true), (true, true)] {
-        let mut cluster = TestCluster::new(3, 3, Durability::Os);
+        let mut cluster = three_nodes();
         let k = table_address("latest", "k");
-        let first = put_request(&k, 1, "first", &no_context());
+        let first = put_request(&k, 1, "first", &Bytes::new());
         let arrived = cluster.now.instant;
         let inbox = Rc::new(RefCell::new(Vec::new()));
         let waiting = inbox.clone();
@@ -221,16 +182,15 @@ fn delayed_duplicate_lww_write_does_not_beat_later_write() {
         let response = cluster.put(0, &first).unwrap_put();
         cluster.advance(Duration::from_millis(20));
         let second = match deletes {
-            true => PutRequest { token: response.token, mode: WriteMode::Delete, ..delete_request(&k, 2) },
+            true => PutRequest { token: response.token, mode: WriteMode::Delete, ..blind_delete_request(&k, 2) },
             false => put_request(&k, 2, "second", &response.token),
         };
         cluster.put(0, &second).unwrap_put();
         cluster.advance(Duration::from_millis(20));
         cluster.drop_filter = Box::new(|_| false);
-        let mut body = Vec::new();
-        first.encode(&mut body);
+
         let arrived = if stopped { cluster.now.instant } else { arrived };
-        cluster.send_late_request(2, arrived, Kind::Put, body);
+        cluster.send_late_request(2, arrived, Kind::Put, first.to_body().into());
         cluster.network.extend(inbox.borrow_mut().drain(..));
         cluster.deliver_all();
         run_handoff(&mut cluster);
@@ -245,22 +205,18 @@ fn delayed_duplicate_lww_write_does_not_beat_later_write() {
 /// used to delete a value that was written after the delete had been acknowledged.
 #[test]
 fn delayed_duplicate_delete_without_context_keeps_later_write() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let k = address("k");
-    cluster
-        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "old", &no_context()) })
-        .unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "old", &Bytes::new()).strict(3)).unwrap_put();
     cluster.drop_filter = Box::new(|packet| packet.to == 2);
-    let delete = delete_request(&k, 2);
+    let delete = blind_delete_request(&k, 2);
     let response = cluster.put(0, &delete).unwrap_put();
     cluster.put(0, &put_request(&k, 3, "new", &response.token)).unwrap_put();
     cluster.drop_filter = Box::new(|_| false);
     cluster.send_put(2, &delete);
     cluster.deliver_all();
     run_handoff(&mut cluster);
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["new"], "at n{}", at + 1);
-    }
+    assert_all_read(&mut cluster, &k, 3, &["new"]);
 }
 
 /// An owner that cannot read its own copy would otherwise return the hinted value.
@@ -269,13 +225,12 @@ fn hint_that_arrives_after_the_purge_is_rejected() {
     for owners_down in [1, 2] {
         let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
         cluster.crash(owners[2]);
-        let written = cluster.send_put(owners[0], &sloppy_put(&k, 1, "deleted", &no_context()));
+        let written = cluster.send_put(owners[0], &sloppy_put(&k, 1, "deleted", &Bytes::new()));
         let late = find_packet(&cluster, Kind::Hint, fallbacks[0]);
-        cluster.deliver_all();
-        cluster.wait_response(written).unwrap_put();
+        cluster.finish(written).unwrap_put();
         cluster.boot(owners[2], false);
         run_handoff(&mut cluster);
-        cluster.put(owners[0], &delete_request(&k, 2)).unwrap_put();
+        cluster.put(owners[0], &blind_delete_request(&k, 2)).unwrap_put();
         cluster.purge();
         assert!((0..5).all(|at| cluster.stored_item(at, &k).is_empty()), "the item must be purged");
 

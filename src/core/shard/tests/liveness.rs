@@ -1,23 +1,8 @@
 //! Tests of I23 (a healthy majority serves). Each runs once as it is, and once with the bug that it must detect.
 
 use std::fmt::Debug;
-use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_protocol::epoch::Verification;
-use quorate_protocol::membership::ClockSkew;
-use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Address, Consistency, Expiry, NodeId, WallTime, WriteId};
-use quorate_protocol::wire::{
-    Body, FailureCode, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
-};
-
-use super::anti_entropy::{locate, run_exchanges};
-use super::cluster::{Response, TestCluster, put_request, table_address, values};
-use super::purge::ranked_owners;
-use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
-use crate::{DiskLevel, DiskSpace, InjectedBug};
+use super::*;
 
 const TABLES: [&str; 2] = ["t", "t.cas"];
 /// The node that owns nothing.
@@ -74,13 +59,12 @@ impl Scenario {
         let reading = WallTime::from_millis(now.wall_time.as_millis() - 3_600_000);
         let mut skew = ClockSkew::default();
         (10..12).for_each(|node| skew.record_sample(NodeId::new(node), reading, now.instant, now.instant));
-        self.cluster.nodes[at].shard.as_mut().unwrap().set_clock_bounds(skew.bounds());
+        self.cluster.shard_mut(at).set_clock_bounds(skew.bounds());
     }
 
     fn call(&mut self, at: usize, kind: Kind, body: &impl Body) -> Response {
         let id = self.cluster.send_with_header(at, kind, body.to_body().into(), Header::as_unrouted);
-        self.cluster.deliver_all();
-        self.cluster.wait_response(id)
+        self.cluster.finish(id)
     }
 
     fn write(&mut self, at: usize, expires_at: Expiry) -> Response {
@@ -184,8 +168,7 @@ fn write_that_may_apply_is_not_reported_as_refused_by_later_owners() {
 fn i23_forwarder_finds_the_owners_after_a_move_that_it_has_missed() {
     let mut cluster = three_owners_of(4);
     for owners in [&[0][..], &[0, 1, 2]] {
-        change_layout(&mut cluster, owners);
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, owners);
         // A former owner would correct this node, but the only remaining one serves its requests.
         cluster.get(OUTSIDER, &table_address("t", "k"), 0).unwrap_get();
     }
@@ -198,8 +181,7 @@ fn i23_forwarder_finds_the_owners_after_a_move_that_it_has_missed() {
 fn forwarder_waits_for_a_late_owner_after_a_future_owner_has_refused() {
     let mut cluster = three_owners_of(4);
     let address = table_address("t", "k");
-    change_layout(&mut cluster, &[0]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0]);
     cluster.get(OUTSIDER, &address, 0).unwrap_get();
     change_layout(&mut cluster, &[0, 1]);
     let id = cluster.send_get(OUTSIDER, &address, 0);
@@ -218,6 +200,5 @@ fn forwarder_waits_for_a_late_owner_after_a_future_owner_has_refused() {
     }
     assert!(is_refused);
     cluster.network.extend(held);
-    cluster.deliver_all();
-    cluster.wait_response(id).unwrap_get();
+    cluster.finish(id).unwrap_get();
 }

@@ -1,17 +1,6 @@
 //! Tests that background work sizes its windows by the link, and prefers the nearest source.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::epoch::Verification;
-use quorate_protocol::latency::LinkStats;
-use quorate_protocol::types::{Address, Durability};
-use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Frame, Kind};
-
-use super::anti_entropy::{assert_converged, drop_merges_to, put, run_exchanges, shard, three_nodes};
-use super::cluster::{Packet, TestCluster, TestDisk, address};
-use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, sloppy_put};
+use super::*;
 
 const NEARBY: LinkStats = LinkStats { min_rtt: Duration::from_micros(200), bytes_per_second: 0 };
 /// A link with the largest window, 2 MiB.
@@ -21,7 +10,7 @@ const THIN: LinkStats = LinkStats { min_rtt: Duration::from_millis(20), bytes_pe
 
 fn set_link(cluster: &mut TestCluster, one: usize, other: usize, link: LinkStats) {
     for (at, peer) in [(one, other), (other, one)] {
-        cluster.nodes[at].shard.as_mut().unwrap().set_link_stats(PeerIndex::new(peer.try_into().unwrap()), link);
+        cluster.shard_mut(at).set_link_stats(PeerIndex::new(peer.try_into().unwrap()), link);
     }
 }
 
@@ -61,7 +50,7 @@ fn is(packet: &Packet, kind: Kind) -> bool {
 #[test]
 fn transfer_requests_more_pages_over_a_long_link() {
     let peaks = [NEARBY, THIN, FAST].map(|link| {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         cluster.swap_disk(2, TestDisk::bootstrapped(&cluster.views[2]));
         (0..2).for_each(|at| set_link(&mut cluster, at, 2, link));
         peak_in_flight(&mut cluster, |packet| is(packet, Kind::Page))
@@ -72,7 +61,7 @@ fn transfer_requests_more_pages_over_a_long_link() {
 #[test]
 fn transfer_uses_the_nearest_owner_that_responds() {
     for (near, is_silent) in [(0, false), (1, false), (1, true)] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let keys: Vec<Address> = (0..40).map(|key| address(&key.to_string())).collect();
         put_all(&mut cluster, &keys, 10);
         cluster.swap_disk(2, TestDisk::bootstrapped(&cluster.views[2]));
@@ -86,7 +75,7 @@ fn transfer_uses_the_nearest_owner_that_responds() {
 
 #[test]
 fn one_refusal_does_not_send_a_transfer_to_a_distant_owner() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     put_all(&mut cluster, &items(40), 10);
     cluster.swap_disk(2, TestDisk::bootstrapped(&cluster.views[2]));
     set_link(&mut cluster, 1, 2, FAST);
@@ -108,7 +97,7 @@ fn one_refusal_does_not_send_a_transfer_to_a_distant_owner() {
 #[test]
 fn exchange_sizes_its_window_by_the_link_and_the_items() {
     let peak = |link, count, value_bytes| {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let items = items(count);
         drop_merges_to(&mut cluster, 2);
         put_all(&mut cluster, &items, value_bytes);
@@ -126,7 +115,7 @@ fn exchange_sizes_its_window_by_the_link_and_the_items() {
 #[test]
 fn stale_replica_fetches_from_the_nearest_owner_first() {
     for near in [0, 1] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let items = items(300);
         drop_merges_to(&mut cluster, 2);
         put_all(&mut cluster, &items, 10);
@@ -143,10 +132,9 @@ fn stale_replica_fetches_from_the_nearest_owner_first() {
 #[test]
 fn key_hints_size_their_window_by_the_link() {
     let peaks = [THIN, NEARBY, FAST].map(|link| {
-        let mut cluster = TestCluster::new(3, 3, Durability::Os);
+        let mut cluster = three_nodes();
         cluster.hint_bytes_max = u64::MAX;
-        cluster.crash(0);
-        cluster.boot(0, false);
+        cluster.restart(0);
         run_exchanges(&mut cluster);
         let items = items(500);
         cluster.set_peer_up(0, 2, false);
@@ -167,8 +155,7 @@ fn hints_size_their_window_by_the_link() {
         let KeyFixture { mut cluster, owners, fallbacks, .. } = five_nodes();
         cluster.hint_bytes_max = u64::MAX;
         for &at in &fallbacks {
-            cluster.crash(at);
-            cluster.boot(at, false);
+            cluster.restart(at);
         }
         cluster.deliver_all();
         cluster.crash(owners[2]);

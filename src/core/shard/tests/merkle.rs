@@ -1,22 +1,17 @@
 //! Tests of Merkle trees across restarts: they are recovered from checkpoints, or rebuilt if that is not safe.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_protocol::merkle::{MerkleTree, TreeMetadata};
-use quorate_protocol::replica::{KeyKind, log_entry_key};
-use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{Address, Durability, PartitionId};
+use quorate_protocol::replica::log_entry_key;
 
-use super::cluster::{TestCluster, address, put_request};
-use crate::Shard;
+use super::*;
 
 /// The number of partitions in a test cluster.
 const PARTITIONS: u64 = 8;
 
-fn three_nodes() -> TestCluster {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+fn three_nodes_with_items() -> TestCluster {
+    let mut cluster = three_nodes();
     for (id, at) in (1..).zip(0..50) {
         put(&mut cluster, id, &address(&format!("k{at}")));
     }
@@ -29,14 +24,7 @@ fn put(cluster: &mut TestCluster, id: u128, address: &Address) {
 }
 
 fn run_background_work(cluster: &mut TestCluster) {
-    for _ in 0..80 {
-        cluster.advance(Duration::from_millis(250));
-        cluster.deliver_all();
-    }
-}
-
-fn shard(cluster: &TestCluster, at: usize) -> &Shard {
-    cluster.nodes[at].shard.as_ref().unwrap()
+    cluster.run_steps(80, Duration::from_millis(250));
 }
 
 fn trees(cluster: &TestCluster, at: usize) -> Vec<Option<MerkleTree>> {
@@ -45,10 +33,6 @@ fn trees(cluster: &TestCluster, at: usize) -> Vec<Option<MerkleTree>> {
 
 pub(super) fn checkpoint_key(partition: PartitionId) -> (PartitionId, Bytes) {
     (partition, Bytes::from_static(&[KeyKind::Tree as u8]))
-}
-
-fn partition(cluster: &TestCluster, address: &Address) -> PartitionId {
-    partition_of(KeyHash::of(address, 3), cluster.views[0].layout.partition_bits())
 }
 
 /// Returns the numbers of Merkle trees that a node has loaded and built since it last started.
@@ -66,18 +50,18 @@ fn checkpoint_sequence(rows: &Rows, partition: PartitionId) -> u64 {
 
 #[test]
 fn i15_trees_are_recovered_after_a_crash_while_the_log_is_trimmed() {
-    let mut cluster = three_nodes();
+    let mut cluster = three_nodes_with_items();
     cluster.log_bytes_max = 2_000;
     // The writes to the second partition evict and trim the log of the first while that is idle.
     let keys = ["k0", "k1", "k2", "k3"].map(address);
-    let other = keys.iter().find(|key| partition(&cluster, key) != partition(&cluster, &keys[0])).unwrap();
+    let other = keys.iter().find(|key| locate(&cluster, key).0 != locate(&cluster, &keys[0]).0).unwrap();
     let mut checkpoints = Vec::new();
     for id in 100..160 {
         cluster.advance(Duration::from_millis(10));
         put(&mut cluster, id, if id < 115 { &keys[0] } else { other });
         let before = trees(&cluster, 1);
         cluster.crash(1);
-        checkpoints.push(checkpoint_sequence(&cluster.nodes[1].disk.items, partition(&cluster, &keys[0])));
+        checkpoints.push(checkpoint_sequence(&cluster.nodes[1].disk.items, locate(&cluster, &keys[0]).0));
         cluster.boot(1, false);
         assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0));
         assert_eq!(trees(&cluster, 1), before);
@@ -121,9 +105,9 @@ fn i15_unusable_checkpoint_or_log_causes_a_rebuild() {
         }),
     ];
     for (case, fault) in faults {
-        let (mut cluster, k) = (three_nodes(), address("k0"));
+        let (mut cluster, k) = (three_nodes_with_items(), address("k0"));
         (100..103).for_each(|id| put(&mut cluster, id, &k));
-        let (before, partition) = (trees(&cluster, 1), partition(&cluster, &k));
+        let (before, partition) = (trees(&cluster, 1), locate(&cluster, &k).0);
         cluster.crash(1);
         let rows = &mut cluster.nodes[1].disk.items;
         let sequence = checkpoint_sequence(rows, partition);
@@ -140,14 +124,13 @@ fn i15_unusable_checkpoint_or_log_causes_a_rebuild() {
 
 #[test]
 fn i15_checkpoint_is_deleted_in_the_turn_that_discards_its_tree() {
-    let mut cluster = three_nodes();
+    let mut cluster = three_nodes_with_items();
     let node = &mut cluster.nodes[1];
     let shard = node.shard.as_mut().unwrap();
     shard.local.trees_mut().rebuild(PartitionId::new(0));
     assert!(shard.has_turn());
     shard.local.drop_partition(PartitionId::new(1));
     node.disk.commit(&shard.take_turn(cluster.now));
-    cluster.crash(1);
-    cluster.boot(1, false);
+    cluster.restart(1);
     assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS - 2, 0));
 }

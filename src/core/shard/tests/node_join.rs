@@ -1,22 +1,10 @@
 //! Tests of nodes that become owners: they must have all data before they count toward quorums, and must not
 //! reintroduce deleted values.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::ring::{ClusterMetadata, LayoutNode, TableSettings};
-use quorate_protocol::types::{Address, Consistency, Durability, NodeId};
+use quorate_protocol::ring::TableSettings;
 use quorate_protocol::version::ConflictPolicy;
-use quorate_protocol::wire::{Body, Kind, PutRequest, ScanRequest};
 
-use super::anti_entropy::{locate, shard};
-use super::cluster::{Response, TestCluster, address, put_request, table_address, values};
-use super::hinted_handoff::{hint_count, run_handoff, sloppy_put};
-use super::known_bugs::shift_clocks;
-use super::purge::{delete, delete_request};
-use super::rebalance::{apply_layout, change_layout, finish_rebalance, joint_phase_exchanges, owners, three_owners_of};
-use crate::{DiskLevel, DiskSpace, InjectedBug};
+use super::*;
 
 /// Regression test: an item that did not fit on the disk was treated as corrupt, and after 15 s the exchange counted as
 /// complete.
@@ -25,11 +13,11 @@ fn node_with_full_disk_does_not_become_owner() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, &"v".repeat(5_000), &Bytes::new())).unwrap_put();
-    cluster.nodes[3].shard.as_mut().unwrap().set_disk_level(DiskLevel::Emergency, DiskSpace::default());
+    cluster.shard_mut(3).set_disk_level(DiskLevel::Emergency, DiskSpace::default());
     change_layout(&mut cluster, &[0, 1, 3]);
     (0..4).for_each(|_| run_handoff(&mut cluster));
     assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 2]);
-    cluster.nodes[3].shard.as_mut().unwrap().set_disk_level(DiskLevel::Normal, DiskSpace::default());
+    cluster.shard_mut(3).set_disk_level(DiskLevel::Normal, DiskSpace::default());
     finish_rebalance(&mut cluster);
     assert!(!cluster.stored_item(3, &k).is_empty());
 }
@@ -81,8 +69,7 @@ fn pause_stops_partition_transfer_and_resume_continues_it() {
 fn canceled_learner_runs_new_exchange_before_dropping_its_copy() {
     for hold_fsync in [false, true] {
         let (mut cluster, k) = (TestCluster::new(4, 3, Durability::Sync), address("k"));
-        change_layout(&mut cluster, &[0, 1, 2]);
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, &[0, 1, 2]);
         cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
         let before = cluster.views[0].layout.clone();
         cluster.nodes[3].hold_fsync = hold_fsync;
@@ -183,8 +170,7 @@ fn new_owner_recognizes_late_retry_of_replaced_or_deleted_write() {
             .first()
             .map_or(delete_request(&k, 2, &written.token), |value| put_request(&k, 2, value, &written.token));
         cluster.put(0, &next).unwrap_put();
-        change_layout(&mut cluster, &[3, 1, 2]);
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, &[3, 1, 2]);
         assert_eq!(
             cluster.put(3, &first).unwrap_put().dot,
             written.dot,
@@ -201,8 +187,7 @@ fn conflicting_layouts_in_evenly_split_cluster_lose_nothing() {
     for replicas in [2_u8, 4] {
         let (nodes, k) = (2 * u16::from(replicas), address("k"));
         let mut cluster = TestCluster::new(nodes, replicas, Durability::Os);
-        change_layout(&mut cluster, &(0..nodes / 2).collect::<Vec<_>>());
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, &(0..nodes / 2).collect::<Vec<_>>());
         cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
         let all = 0..usize::from(nodes);
         let link = |cluster: &mut TestCluster, up| {
@@ -239,17 +224,14 @@ fn fallback_write_after_move_does_not_cover_its_earlier_write() {
     let k = address("k");
     let alone = |cluster: &mut TestCluster, id, value| {
         (0..6).for_each(|other| cluster.set_peer_up(6, other, false));
-        let written = cluster
-            .put(6, &PutRequest { consistency: Consistency::sloppy(1), ..sloppy_put(&k, id, value, &Bytes::new()) })
-            .unwrap_put();
+        let written = cluster.put(6, &put_request(&k, id, value, &Bytes::new()).sloppy(1)).unwrap_put();
         (0..6).for_each(|other| cluster.set_peer_up(6, other, true));
         written
     };
     cluster.nodes[6].disk.hold_hint_reads = true;
     cluster.get(6, &k, 2).unwrap_get();
     let first = alone(&mut cluster, 1, "first");
-    change_layout(&mut cluster, &[3, 4, 5]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[3, 4, 5]);
     // The fallback learns of the new owners when it forwards a request.
     let mut other_key = (0..99).map(|at| address(&format!("k{at}")));
     let other_key = other_key.find(|other| locate(&cluster, other).0 == locate(&cluster, &k).0).unwrap();
@@ -271,8 +253,7 @@ fn owner_uses_a_new_actor_after_a_move() {
         let k = address("k");
         cluster.inject_bug(bug);
         let first = cluster.put(0, &put_request(&k, 1, "first", &Bytes::new())).unwrap_put();
-        change_layout(&mut cluster, &[0, 1, 3]);
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, &[0, 1, 3]);
         let second = cluster.put(0, &put_request(&k, 2, "second", &first.token)).unwrap_put();
         assert_eq!(first.dot.actor() == second.dot.actor(), bug.is_some());
     }
@@ -309,9 +290,7 @@ fn owner_with_full_disk_still_sends_its_unique_versions() {
     let mut cluster = three_owners_of(4);
     let (k, large) = (address("k"), "y".repeat(5_000));
     cluster.drop_filter = Box::new(|packet| packet.from == 2 || packet.to == 2);
-    cluster
-        .put(2, &PutRequest { consistency: Consistency::strict(1), ..put_request(&k, 1, "x", &Bytes::new()) })
-        .unwrap_put();
+    cluster.put(2, &put_request(&k, 1, "x", &Bytes::new()).strict(1)).unwrap_put();
     cluster.put(0, &put_request(&k, 2, &large, &Bytes::new())).unwrap_put();
     let disks: Vec<_> = cluster.nodes.iter().map(|node| node.disk.clone()).collect();
     for is_down in [true, false] {
@@ -327,7 +306,7 @@ fn owner_with_full_disk_still_sends_its_unique_versions() {
             run_handoff(&mut cluster);
         }
         cluster.boot(2, false);
-        cluster.nodes[2].shard.as_mut().unwrap().set_disk_level(DiskLevel::Emergency, DiskSpace::default());
+        cluster.shard_mut(2).set_disk_level(DiskLevel::Emergency, DiskSpace::default());
         finish_rebalance(&mut cluster);
         assert_eq!(cluster.stored_item(3, &k).versions().len(), 2, "down during the move: {is_down}");
     }
@@ -337,14 +316,14 @@ fn owner_with_full_disk_still_sends_its_unique_versions() {
 #[test]
 fn full_owner_delays_only_the_node_that_leaves() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
-    cluster.nodes[1].shard.as_mut().unwrap().set_disk_level(DiskLevel::Emergency, DiskSpace::default());
+    cluster.shard_mut(1).set_disk_level(DiskLevel::Emergency, DiskSpace::default());
     let large = cluster.put(0, &put_request(&k, 1, &"v".repeat(5_000), &Bytes::new())).unwrap_put();
     let partition = locate(&cluster, &k).0;
     change_layout(&mut cluster, &[0, 1, 3]);
     (0..3).for_each(|_| run_handoff(&mut cluster));
     assert_eq!(owners(&cluster, 0, partition), [0, 1, 3]);
     assert!(!cluster.stored_item(1, &k).knows(large.dot) && !cluster.stored_item(2, &k).is_empty());
-    cluster.nodes[1].shard.as_mut().unwrap().set_disk_level(DiskLevel::Normal, DiskSpace::default());
+    cluster.shard_mut(1).set_disk_level(DiskLevel::Normal, DiskSpace::default());
     finish_rebalance(&mut cluster);
     assert_eq!(cluster.stored_item(1, &k), cluster.stored_item(0, &k));
 }
@@ -385,9 +364,7 @@ fn in_flight_hint_for_former_owner_is_counted_once() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.crash(2);
-    cluster
-        .put(0, &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "v", &Bytes::new()) })
-        .unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new()).sloppy(3)).unwrap_put();
     cluster.boot(2, false);
     cluster.advance(Duration::from_millis(1));
     let mut delivered = None;
@@ -400,8 +377,7 @@ fn in_flight_hint_for_former_owner_is_counted_once() {
     cluster.nodes[3].disk.hold_hint_reads = true;
     change_layout(&mut cluster, &[0, 1, 3]);
     while owners(&cluster, 3, locate(&cluster, &k).0) != [0, 1, 3] {
-        cluster.advance(Duration::from_millis(50));
-        cluster.deliver_all();
+        cluster.step(Duration::from_millis(50));
     }
     cluster.deliver(delivered.unwrap());
     assert_eq!(
@@ -425,9 +401,7 @@ fn joining_owner_does_not_serve_clients_from_incomplete_copy() {
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::ReplicaConfig));
         change_layout(&mut cluster, &[0, 1, 3]);
         run_handoff(&mut cluster);
-        cluster
-            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v", &Bytes::new()) })
-            .unwrap_put();
+        cluster.put(0, &put_request(&k, 1, "v", &Bytes::new()).strict(3)).unwrap_put();
         cluster.drop_filter = Box::new(move |packet| stalls(packet) || packet.frame.kind() == Some(Kind::Diff));
         run_handoff(&mut cluster);
         let partition = locate(&cluster, &k).0;

@@ -1,43 +1,14 @@
 //! Tests of removed members: nodes that drained and left, and nodes that an administrator declared dead, possibly with
 //! data loss.
 
-use std::sync::Arc;
-use std::time::Duration;
+use quorate_protocol::ring::{LayoutId, Roster};
 
-use bytes::Bytes;
-use quorate_protocol::ring::{ClusterMetadata, LayoutId, LayoutNode, MemberRegistry, Removal, RemovedBy, Roster};
-use quorate_protocol::types::{Address, Consistency, Durability, NodeId};
-use quorate_protocol::wire::{Kind, PutRequest};
-
-use super::anti_entropy::{locate, shard};
-use super::cluster::{TestCluster, TestDisk, address, put_request, values};
-use super::hinted_handoff::{hint_count, run_handoff, sloppy_put};
 use super::node_join::delete_without_learner;
-use super::purge::{delete, delete_request};
-use super::rebalance::{apply_layout, change_layout, finish_rebalance, joint_phase_exchanges, owners, three_owners_of};
+use super::*;
 
 /// Marks `nodes` as removed in every node's view, without accepting data loss.
 fn remove_nodes(cluster: &mut TestCluster, nodes: &[u16], by: &RemovedBy) {
     mark_removed(cluster, nodes, &Removal { by: by.clone(), accept_loss: false });
-}
-
-pub(super) fn mark_removed(cluster: &mut TestCluster, nodes: &[u16], removal: &Removal) {
-    let newest = cluster.views.iter().max_by_key(|view| view.layout.id()).unwrap().clone();
-    let removal = |at: &u16| (NodeId::new(u128::from(*at) + 1), removal.clone());
-    let without = |registry: MemberRegistry, at| {
-        let (node, removal) = removal(at);
-        registry.with_removal(node, removal)
-    };
-    let registry = nodes.iter().fold(newest.registry.clone(), without);
-    let metadata = ClusterMetadata::new(registry, newest.layout.clone()).unwrap();
-    for at in 0..cluster.nodes.len() {
-        cluster.views[at] = Arc::new(cluster.views[at].with_metadata(&metadata));
-        let (now, view, node) = (cluster.now, cluster.views[at].clone(), &mut cluster.nodes[at]);
-        if let Some(shard) = &mut node.shard {
-            shard.set_view(now, view, &mut node.disk);
-            cluster.run_turn(at);
-        }
-    }
 }
 
 fn deleted_and_moved_without_n3() -> (TestCluster, Address) {
@@ -46,8 +17,7 @@ fn deleted_and_moved_without_n3() -> (TestCluster, Address) {
     let first = cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
     cluster.crash(2);
     cluster.put(0, &delete_request(&k, 2, &first.token)).unwrap_put();
-    change_layout(&mut cluster, &[0, 1, 3]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 1, 3]);
     (cluster, k)
 }
 
@@ -101,8 +71,7 @@ fn partition_is_recreated_after_accepted_loss_of_all_owners() {
         (0..3).for_each(|at| cluster.crash(at));
         mark_removed(&mut cluster, &[0, 1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
         let left: Vec<u16> = (3..nodes).collect();
-        change_layout(&mut cluster, &left);
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, &left);
         assert_eq!(
             owners(&cluster, 3, locate(&cluster, &k).0),
             left.iter().map(|at| u128::from(*at)).collect::<Vec<_>>()
@@ -119,8 +88,7 @@ fn partition_is_not_recreated_until_all_members_report_its_owners() {
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(6);
-    change_layout(&mut cluster, &[3, 4, 5]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[3, 4, 5]);
     remove_nodes(&mut cluster, &[0, 1, 2], &RemovedBy::Itself);
     (0..3).for_each(|at| cluster.crash(at));
     // Drop all replica configuration requests, even between running nodes.
@@ -143,8 +111,7 @@ fn stale_node_finds_new_owners_after_all_known_owners_left() {
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(6);
-    change_layout(&mut cluster, &[3, 4, 5]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[3, 4, 5]);
     remove_nodes(&mut cluster, &[0, 1, 2], &RemovedBy::Itself);
     (0..3).for_each(|at| cluster.crash(at));
     cluster.boot(6, false);
@@ -167,15 +134,12 @@ fn hint_for_removed_joining_owner_is_redirected_to_owners() {
         if owners(&cluster, 0, partition) != [0, 1, 2] {
             break;
         }
-        cluster.advance(Duration::from_millis(100));
-        cluster.deliver_all();
+        cluster.step(Duration::from_millis(100));
     }
     assert_eq!(owners(&cluster, 0, partition), [0, 1, 2, 3, 4]);
     cluster.crash(3);
     cluster.drop_filter = Box::new(|_| false);
-    cluster
-        .put(0, &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "v", &Bytes::new()) })
-        .unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new()).sloppy(3)).unwrap_put();
     assert_eq!(cluster.nodes[5].disk.hints().len(), 1);
     remove_nodes(&mut cluster, &[3], &RemovedBy::Admin("ann".to_owned()));
     change_layout(&mut cluster, &[0, 1, 2]);
@@ -237,8 +201,7 @@ fn corrupt_copy_is_repaired_despite_removed_owner() {
 fn rebalanced_without_n3() -> TestCluster {
     let mut cluster = three_owners_of(6);
     cluster.crash(2);
-    change_layout(&mut cluster, &[3, 4, 5]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[3, 4, 5]);
     remove_nodes(&mut cluster, &[0, 1], &RemovedBy::Itself);
     (0..2).for_each(|at| cluster.crash(at));
     cluster.put(3, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
@@ -282,8 +245,7 @@ fn returning_owner_learns_of_move_after_its_partners_left() {
 fn i4_old_disk_stays_unverified_when_its_known_owners_left() {
     let mut cluster = three_owners_of(5);
     let backup = cluster.nodes[2].disk.clone();
-    change_layout(&mut cluster, &[2, 3, 4]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[2, 3, 4]);
     cluster.put(3, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
     (0..3).for_each(|at| cluster.crash(at));
     cluster.nodes[2].disk = backup;
@@ -325,8 +287,7 @@ fn sole_owner_with_new_disk_is_verified_once_loss_is_accepted() {
 #[test]
 fn node_that_left_and_restarts_owns_nothing() {
     let mut cluster = three_owners_of(4);
-    cluster.crash(3);
-    cluster.boot(3, false);
+    cluster.restart(3);
     let partitions = cluster.views[3].layout.partitions();
     assert!(partitions.into_iter().all(|partition| !owners(&cluster, 3, partition).contains(&3)));
     run_handoff(&mut cluster);

@@ -1,17 +1,9 @@
 //! Tests of orphaned hints, which cannot be delivered to their target. They must neither lose writes nor block purging.
 
-use core::time::Duration;
+use quorate_protocol::replica::HintId;
+use quorate_protocol::wire::ReplicaConfigRequest;
 
-use bytes::Bytes;
-use quorate_protocol::replica::{HintId, ItemKey, KeyKind};
-use quorate_protocol::types::{Address, Consistency, NodeId};
-use quorate_protocol::wire::{Body, Frame, Header, Kind, PutRequest, ReplicaConfigRequest};
-
-use super::anti_entropy::{locate, run_exchanges, shard};
-use super::cluster::{Packet, TestCluster, values};
-use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
-use super::purge::{counters, delete_request};
-use super::rebalance::{apply_layout, change_layout, finish_rebalance, three_owners_of};
+use super::*;
 use crate::OrphanReason;
 
 /// Flips one bit in every hint that a node stores and returns the number of hints.
@@ -37,11 +29,6 @@ fn quarantined_count(cluster: &TestCluster, at: usize) -> usize {
 fn is_purged(cluster: &TestCluster, owners: &[usize], address: &Address) -> bool {
     let key = cluster.item_key(address);
     owners.iter().all(|at| cluster.nodes[*at].disk.items.keys().all(|(_, stored)| *stored != key))
-}
-
-fn delete(cluster: &mut TestCluster, at: usize, address: &Address, id: u128) {
-    let seen = cluster.get(at, address, 2).unwrap_get().token;
-    cluster.put(at, &delete_request(address, id, &seen)).unwrap_put();
 }
 
 /// Regression test: hints that the storage had discarded were counted, and blocked purging, until a restart.
@@ -76,7 +63,7 @@ fn i8_corrupt_hint_is_quarantined_and_does_not_block_purging() {
     );
     assert_eq!((hint_count(&cluster), quarantined_count(&cluster, fallback)), (0, 1));
     assert_eq!(counters(&cluster, fallback).hints_corrupt, 1);
-    let response = cluster.nodes[fallback].shard.as_mut().unwrap().take_orphan_hints();
+    let response = cluster.shard_mut(fallback).take_orphan_hints();
     let target = cluster.views[0].layout.nodes()[owners[2]];
     assert_eq!(
         response.iter().map(|orphan| (orphan.target, orphan.reason)).collect::<Vec<_>>(),
@@ -88,8 +75,7 @@ fn i8_corrupt_hint_is_quarantined_and_does_not_block_purging() {
     assert!(is_purged(&cluster, &owners, &k));
     assert_eq!(shard(&cluster, fallback).hint_usage(), (0, 0));
     // The quarantined hint is not counted after a restart either.
-    cluster.crash(fallback);
-    cluster.boot(fallback, false);
+    cluster.restart(fallback);
     assert_eq!(shard(&cluster, fallback).hint_usage().0, 0);
 }
 
@@ -98,14 +84,12 @@ fn i8_corrupt_hint_is_quarantined_and_does_not_block_purging() {
 #[test]
 fn i1_fallback_with_corrupt_hint_does_not_reuse_dots() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-    for at in &owners {
-        cluster.crash(*at);
-    }
+    cluster.crash_all(&owners);
     let first = cluster.put(fallbacks[0], &sloppy_put(&k, 1, "first", &Bytes::new())).unwrap_put();
     corrupt_hints(&mut cluster, fallbacks[0]);
     // The request that detects the corruption is rejected or forwarded. A later attempt finds no hint.
     let second = (0..3).find_map(|_| match cluster.put(fallbacks[0], &sloppy_put(&k, 2, "second", &Bytes::new())) {
-        super::cluster::Response::Put(reply) => Some(reply),
+        Response::Put(reply) => Some(reply),
         _ => None,
     });
     assert_ne!(first.dot.actor(), second.expect("the fallback must accept writes again").dot.actor());
@@ -124,9 +108,7 @@ fn i1_fallback_with_corrupt_hint_does_not_reuse_dots() {
 #[test]
 fn i1_fallback_rotates_its_actor_after_the_storage_has_discarded_hints() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-    for at in &owners {
-        cluster.crash(*at);
-    }
+    cluster.crash_all(&owners);
     let put = |cluster: &mut TestCluster, id| {
         cluster.put(fallbacks[0], &sloppy_put(&k, id, "value", &Bytes::new())).unwrap_put().dot.actor()
     };
@@ -157,8 +139,7 @@ fn hint_is_kept_if_target_becomes_owner_again() {
     let others: Vec<u16> = (0..5).filter(|at| usize::from(*at) != target).collect();
     // Delay the read of the page of orphaned hints.
     cluster.nodes[fallback].disk.hold_hint_reads = true;
-    change_layout(&mut cluster, &others);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &others);
     let back = cluster.views[0].layout.revert_to(&first, "ann").unwrap();
     (0..5).for_each(|at| apply_layout(&mut cluster, at, &back));
     finish_rebalance(&mut cluster);
@@ -177,8 +158,7 @@ fn stale_page_of_orphaned_hints_does_not_remove_newer_hint() {
     let move_to = |cluster: &mut TestCluster, third: usize| {
         let mut nodes = [owners[0], owners[1], third].map(|at| u16::try_from(at).unwrap());
         nodes.sort_unstable();
-        change_layout(cluster, &nodes);
-        finish_rebalance(cluster);
+        rebalance_to(cluster, &nodes);
         let config = shard(cluster, owners[0]).replica_config(partition).clone();
         let header = Header::new(Kind::ReplicaConfig, 1, 1_000, config.id());
         let request = ReplicaConfigRequest { partition, from: cluster.views[owners[0]].me, catch_up: None, config };
@@ -189,12 +169,7 @@ fn stale_page_of_orphaned_hints_does_not_remove_newer_hint() {
         for at in [target, fallbacks[1]] {
             cluster.crash(at);
         }
-        cluster
-            .put(
-                owners[0],
-                &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, id, "v", &Bytes::new()) },
-            )
-            .unwrap_put();
+        cluster.put(owners[0], &put_request(&k, id, "v", &Bytes::new()).sloppy(3)).unwrap_put();
         for at in [target, fallbacks[1]] {
             cluster.boot(at, false);
         }
@@ -223,15 +198,11 @@ fn stale_page_of_orphaned_hints_does_not_remove_newer_hint() {
 fn i8_hint_for_non_member_is_redirected_to_owners() {
     for with_owner in [false, true] {
         let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-        for at in &owners {
-            cluster.crash(*at);
-        }
+        cluster.crash_all(&owners);
         cluster.put(fallbacks[0], &sloppy_put(&k, 1, "kept", &Bytes::new())).unwrap_put();
         let (key, record) = cluster.nodes[fallbacks[0]].disk.hints().remove(0);
         let (hint, item) = key.hint_parts().unwrap();
-        for at in &fallbacks {
-            cluster.crash(*at);
-        }
+        cluster.crash_all(&fallbacks);
         for node in &mut cluster.nodes {
             node.disk.items.retain(|(_, key), _| ItemKey::from_hint_bytes(key.clone()).is_none());
         }
@@ -325,10 +296,7 @@ fn tombstone_is_not_purged_while_an_older_hint_for_another_item_is_pending() {
         cluster.wait_response(id).unwrap_put()
     };
     cluster.crash(2);
-    put(
-        &mut cluster,
-        PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&at("other"), 1, "v", &Bytes::new()) },
-    );
+    put(&mut cluster, put_request(&at("other"), 1, "v", &Bytes::new()).sloppy(3));
     cluster.drop_filter = Box::new(|packet| packet.from == 3 && packet.frame.kind() == Some(Kind::Merge));
     cluster.boot(2, false);
     let record = put(&mut cluster, sloppy_put(&at("record"), 2, "v", &Bytes::new()));

@@ -1,50 +1,17 @@
 //! Tests of overload, expired deadlines and low disk space: which requests are rejected, which still succeed, and how a
 //! node recovers.
 
-use std::time::Duration;
+use quorate_protocol::types::Instant;
+use quorate_protocol::wire::PageRequest;
 
-use bytes::Bytes;
-use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{Address, Consistency, Durability, Instant};
-use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Body, FailureCode, Frame, GetRequest, Header, Kind, PageRequest, PutRequest, WriteMode};
-
-use super::anti_entropy::locate;
-use super::cluster::{Packet, Response, TestCluster, address, put_request, table_address, values};
+use super::*;
 use crate::requests::{InFlightRequests, OPERATIONS_MAX};
-use crate::{DiskLevel, DiskSpace, Shard, Source, SourceId};
-
-fn three_nodes() -> TestCluster {
-    TestCluster::new(3, 3, Durability::Os)
-}
-
-fn shard(cluster: &mut TestCluster, at: usize) -> &mut Shard {
-    cluster.nodes[at].shard.as_mut().unwrap()
-}
-
-fn put_body(put: &PutRequest) -> Vec<u8> {
-    let mut body = Vec::new();
-    put.encode(&mut body);
-    body
-}
-
-fn get_body(address: &Address) -> Vec<u8> {
-    let mut body = Vec::new();
-    GetRequest { address: address.clone(), consistency: Consistency::strict(2) }.encode(&mut body);
-    body
-}
-
-fn delete_request(address: &Address, id: u128, token: &Bytes) -> PutRequest {
-    let put = put_request(address, id, "", token);
-    let checksum = quorate_protocol::version::checksum(address, put.write_id, true, &[]);
-    PutRequest { mode: WriteMode::Delete, checksum, ..put }
-}
 
 /// Sends a client request with a time budget of `budget` milliseconds, as if it had already been queued for `waited`.
 fn send_queued_request(
     cluster: &mut TestCluster,
     at: usize,
-    (kind, body): (Kind, Vec<u8>),
+    (kind, body): (Kind, Bytes),
     budget: u32,
     waited: Duration,
 ) -> u64 {
@@ -54,13 +21,13 @@ fn send_queued_request(
     let header = Header::new(kind, id, budget, cluster.views[at].layout.id());
     let now = cluster.now;
     let node = &mut cluster.nodes[at];
-    node.shard.as_mut().unwrap().handle_request(now, source, Frame::new(header, body.into()).into(), &mut node.disk);
+    node.shard.as_mut().unwrap().handle_request(now, source, Frame::new(header, body).into(), &mut node.disk);
     cluster.run_turn(at);
     id
 }
 
 fn expired(cluster: &mut TestCluster, at: usize, kind: &str) -> u64 {
-    shard(cluster, at).counters().expired.get(kind).copied().unwrap_or(0)
+    cluster.shard_mut(at).counters().expired.get(kind).copied().unwrap_or(0)
 }
 
 fn ms(millis: u64) -> Duration {
@@ -72,21 +39,21 @@ fn expired_request_fails_without_being_executed() {
     let mut cluster = three_nodes();
     cluster.advance(ms(5_000));
     let k = address("k");
-    let put = put_body(&put_request(&k, 1, "v", &Bytes::new()));
+    let put = put_request(&k, 1, "v", &Bytes::new()).to_body();
     let id = send_queued_request(&mut cluster, 0, (Kind::Put, put.clone()), 500, ms(500));
     let failure = cluster.responses.remove(&id).expect("the request must fail immediately").unwrap_failure();
     assert_eq!(failure.code, FailureCode::TimedOut);
     assert!(failure.message.contains("500 ms") && failure.message.contains("nothing was applied"), "{failure}");
     cluster.deliver_all();
     assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "no replica may store the write");
-    assert_eq!((expired(&mut cluster, 0, "put"), shard(&mut cluster, 0).counters().puts), (1, 0));
-    let id = send_queued_request(&mut cluster, 0, (Kind::Get, get_body(&k)), 500, ms(700));
+    assert_eq!((expired(&mut cluster, 0, "put"), cluster.shard_mut(0).counters().puts), (1, 0));
+    let get = GetRequest { address: k.clone(), consistency: Consistency::strict(2) };
+    let id = send_queued_request(&mut cluster, 0, (Kind::Get, get.to_body()), 500, ms(700));
     assert_eq!(cluster.responses.remove(&id).unwrap().unwrap_failure().code, FailureCode::TimedOut);
     assert_eq!(expired(&mut cluster, 0, "get"), 1);
     // A request with one millisecond of its time budget left is executed.
     let id = send_queued_request(&mut cluster, 0, (Kind::Put, put), 500, ms(499));
-    cluster.deliver_all();
-    cluster.wait_response(id).unwrap_put();
+    cluster.finish(id).unwrap_put();
 }
 
 #[test]
@@ -94,11 +61,9 @@ fn forwarded_request_carries_remaining_time_budget() {
     let mut cluster = TestCluster::new(5, 3, Durability::Os);
     cluster.advance(ms(5_000));
     let k = address("k");
-    let layout = cluster.views[0].layout.clone();
-    let partition = partition_of(KeyHash::of(&k, 3), layout.partition_bits());
-    let owners: Vec<usize> = layout.owner_indices(partition).iter().map(|at| usize::from(*at)).collect();
+    let owners = ranked_owners(&cluster, &k);
     let non_owner = (0..5).find(|at| !owners.contains(at)).unwrap();
-    let put = put_body(&put_request(&k, 1, "v", &Bytes::new()));
+    let put = put_request(&k, 1, "v", &Bytes::new()).to_body();
     let id = send_queued_request(&mut cluster, non_owner, (Kind::Put, put), 500, ms(400));
     let forwarded = cluster.network.front().unwrap().frame.header;
     assert_eq!(
@@ -114,8 +79,7 @@ fn forwarded_request_carries_remaining_time_budget() {
     let merges: Vec<u32> =
         merges.filter(|header| header.kind == Kind::Merge.as_u8()).map(|header| header.budget_ms).collect();
     assert_eq!(merges, [100, 100], "network delay is unknown and must not be subtracted");
-    cluster.deliver_all();
-    cluster.wait_response(id).unwrap_put();
+    cluster.finish(id).unwrap_put();
 }
 
 /// Applying an expired merge would delay requests that can still meet their deadlines. Anti-entropy delivers the write
@@ -138,14 +102,10 @@ fn expired_merge_is_dropped_and_repaired_by_anti_entropy() {
             cluster.run_turn(2);
         }
     }
-    cluster.deliver_all();
-    cluster.wait_response(id).unwrap_put();
+    cluster.finish(id).unwrap_put();
     assert!(cluster.stored_item(2, &k).is_empty());
     assert_eq!(expired(&mut cluster, 2, "merge"), 1);
-    for _ in 0..160 {
-        cluster.advance(ms(250));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(160, ms(250));
     assert_eq!(cluster.stored_item(2, &k), cluster.stored_item(0, &k), "anti-entropy must deliver the write");
 }
 
@@ -199,7 +159,7 @@ fn shard_at_operation_limit_rejects_with_retry_after_and_recovers() {
         OPERATIONS_MAX
     );
     cluster.put(0, &put_request(&address("k"), 1 << 80, "v", &Bytes::new())).unwrap_put();
-    assert_eq!(shard(&mut cluster, 0).bytes_in_flight(), 0, "all in-flight bytes must be released");
+    assert_eq!(cluster.shard_mut(0).bytes_in_flight(), 0, "all in-flight bytes must be released");
 }
 
 #[test]
@@ -209,7 +169,7 @@ fn in_flight_bytes_are_limited_at_admission_and_as_replies_arrive() {
     for n in 0..3 {
         cluster.put(n, &put_request(&address("k"), n as u128 + 1, &large, &Bytes::new())).unwrap_put();
     }
-    shard(&mut cluster, 0).dispatcher.requests.replicator.in_flight = InFlightRequests::new(3_000);
+    cluster.shard_mut(0).dispatcher.requests.replicator.in_flight = InFlightRequests::new(3_000);
     cluster.nodes[0].disk.slow = true;
     let puts: Vec<u64> = (0..3)
         .map(|n| cluster.send_put(0, &put_request(&address(&n.to_string()), n + 10, &large, &Bytes::new())))
@@ -226,8 +186,7 @@ fn in_flight_bytes_are_limited_at_admission_and_as_replies_arrive() {
     };
     assert_eq!(failure.code, FailureCode::Overloaded);
     assert!(failure.message.contains("3000"), "{failure}");
-    cluster.advance(ms(600));
-    cluster.deliver_all();
+    cluster.step(ms(600));
     for id in puts {
         drop(cluster.wait_response(id));
     }
@@ -242,13 +201,13 @@ fn in_flight_bytes_are_limited_at_admission_and_as_replies_arrive() {
         .iter()
         .filter(|response| matches!(response, Response::Failed(failure) if failure.code == FailureCode::Overloaded));
     assert!((1..4).contains(&rejected.count()), "some but not all reads must be rejected: {response:?}");
-    assert_eq!(shard(&mut cluster, 0).bytes_in_flight(), 0);
+    assert_eq!(cluster.shard_mut(0).bytes_in_flight(), 0);
     assert_eq!(cluster.get(0, &address("k"), 3).unwrap_get().versions.len(), 3, "a single read may exceed the limit");
 }
 
 /// Sets a node's disk level, reporting 7 free bytes and a reserve of 100 bytes.
 fn set_disk_level(cluster: &mut TestCluster, at: usize, disk_level: DiskLevel) {
-    shard(cluster, at).set_disk_level(disk_level, DiskSpace { free: 7, reserve: 100 });
+    cluster.shard_mut(at).set_disk_level(disk_level, DiskSpace { free: 7, reserve: 100 });
 }
 
 #[test]
@@ -292,32 +251,19 @@ fn emergency_disk_level_rejects_growth_until_space_is_freed() {
         cluster.stored_item(0, &k).versions().iter().all(|version| version.tombstone),
         "the full node must apply the delete: {reply:?}"
     );
-    for _ in 0..100 {
-        cluster.advance(ms(250));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(100, ms(250));
     assert!(cluster.stored_item(0, &l).is_empty(), "anti-entropy must not add items to a full disk");
     set_disk_level(&mut cluster, 0, DiskLevel::Normal);
-    for _ in 0..200 {
-        cluster.advance(ms(250));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(200, ms(250));
     assert_eq!(cluster.stored_item(0, &l), cluster.stored_item(1, &l), "anti-entropy must resume once space is free");
 }
 
 #[test]
 fn nearly_full_fallback_rejects_hint_and_next_fallback_stores_it() {
-    let mut cluster = TestCluster::new(5, 3, Durability::Os);
-    let k = address("k");
-    let layout = cluster.views[0].layout.clone();
-    let partition = partition_of(KeyHash::of(&k, 3), layout.partition_bits());
-    let list = quorate_protocol::ring::PreferenceList::of(&layout, partition);
-    let at = |node: &quorate_protocol::types::NodeId| layout.nodes().iter().position(|id| id == node).unwrap();
-    let owners: Vec<usize> = list.primaries.iter().map(at).collect();
-    let fallbacks: Vec<usize> = list.fallbacks.iter().map(at).collect();
+    let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     set_disk_level(&mut cluster, fallbacks[0], DiskLevel::Reserve);
     cluster.crash(owners[2]);
-    let put = PutRequest { consistency: Consistency::sloppy(3), ..put_request(&k, 1, "v", &Bytes::new()) };
+    let put = put_request(&k, 1, "v", &Bytes::new()).sloppy(3);
     let reply = cluster.put(owners[0], &put).unwrap_put();
     assert_eq!(reply.stored.fallbacks(), 1);
     assert!(cluster.nodes[fallbacks[0]].disk.hints().is_empty());
@@ -328,9 +274,7 @@ fn nearly_full_fallback_rejects_hint_and_next_fallback_stores_it() {
 fn request_rejected_by_full_owner_is_forwarded_to_next_owner() {
     let mut cluster = TestCluster::new(5, 3, Durability::Os);
     let k = address("k");
-    let layout = cluster.views[0].layout.clone();
-    let partition = partition_of(KeyHash::of(&k, 3), layout.partition_bits());
-    let owners: Vec<usize> = layout.owner_indices(partition).iter().map(|at| usize::from(*at)).collect();
+    let owners = ranked_owners(&cluster, &k);
     let non_owner = (0..5).find(|at| !owners.contains(at)).unwrap();
     set_disk_level(&mut cluster, owners[0], DiskLevel::Reserve);
     cluster.put(non_owner, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -355,21 +299,15 @@ fn run_slow_second(cluster: &mut TestCluster) {
     for id in ids {
         drop(cluster.wait_response(id).unwrap_put());
     }
-    (0..4).for_each(|_| {
-        cluster.advance(ms(250));
-        cluster.deliver_all();
-    });
+    cluster.run_steps(4, ms(250));
 }
 
 /// High client latency reduces the share of background work, but repairs still complete.
 #[test]
 fn background_work_is_throttled_under_high_latency_but_completes() {
     let mut cluster = TestCluster::new(3, 3, Durability::Sync);
-    for _ in 0..160 {
-        cluster.advance(ms(250));
-        cluster.deliver_all();
-    }
-    assert_eq!(shard(&mut cluster, 0).background_permille(), 1_000);
+    cluster.run_steps(160, ms(250));
+    assert_eq!(cluster.shard_mut(0).background_permille(), 1_000);
     // Node 2 misses sixty writes, which anti-entropy must repair.
     cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge));
     let missed: Vec<Address> = (0..60).map(|n| address(&format!("missed {n}"))).collect();
@@ -380,7 +318,7 @@ fn background_work_is_throttled_under_high_latency_but_completes() {
     for _ in 0..6 {
         run_slow_second(&mut cluster);
     }
-    let share = shard(&mut cluster, 0).background_permille();
+    let share = cluster.shard_mut(0).background_permille();
     assert!(share < 200, "{share}");
     for _ in 0..30 {
         run_slow_second(&mut cluster);
@@ -388,11 +326,8 @@ fn background_work_is_throttled_under_high_latency_but_completes() {
     let stored_items: Vec<Siblings> = missed.iter().map(|address| cluster.stored_item(2, address)).collect();
     let arrived = stored_items.iter().filter(|copy| !copy.is_empty()).count();
     assert_eq!(arrived, missed.len(), "repair must continue while throttled");
-    for _ in 0..80 {
-        cluster.advance(ms(250));
-        cluster.deliver_all();
-    }
-    assert_eq!(shard(&mut cluster, 0).background_permille(), 1_000, "the throttle must recover");
+    cluster.run_steps(80, ms(250));
+    assert_eq!(cluster.shard_mut(0).background_permille(), 1_000, "the throttle must recover");
 }
 
 /// Regression test: only the receiver of a partition transfer was throttled, based on its own client latency, but a new
@@ -419,12 +354,10 @@ fn assert_load_throttles_transfers(run_second: impl Fn(&mut TestCluster)) {
     cluster.put(0, &put_request(&large, 1, &"v".repeat(10_000), &Bytes::new())).unwrap_put();
     let (partition, _) = locate(&cluster, &large);
     let pages_after = |cluster: &mut TestCluster| {
-        let mut body = Vec::new();
-        PageRequest { partition, after: Bytes::new() }.encode(&mut body);
-        let ids: Vec<u64> = (0..3).map(|_| cluster.send_request(0, Kind::Page, body.clone())).collect();
+        let body = PageRequest { partition, after: Bytes::new() }.to_body();
+        let ids: Vec<u64> = (0..3).map(|_| cluster.send_request(0, Kind::Page, body.to_vec())).collect();
         [0, 9, 9].map(|millis| {
-            cluster.advance(ms(millis));
-            cluster.deliver_all();
+            cluster.step(ms(millis));
             ids.iter().filter(|id| matches!(cluster.responses.get(id), Some(Response::Other(Kind::PageReply)))).count()
         })
     };

@@ -1,34 +1,7 @@
 //! Tests of writes without a context: the versions that they replace, the versions that remain as siblings, and the
 //! later writes that their retries must not replace.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::types::{Address, Consistency, Durability, WriteId};
-use quorate_protocol::wire::{FailureCode, Kind, PutReply, PutRequest, WriteMode};
-
-use super::cluster::{Packet, TestCluster, address, put_request, table_address, values};
-use super::hinted_handoff::{KeyFixture, five_nodes};
-use super::purge::run_until_packet;
-use crate::InjectedBug;
-
-fn no_context() -> Bytes {
-    Bytes::new()
-}
-
-pub(super) fn overwrite_request(address: &Address, id: u128, value: &str) -> PutRequest {
-    PutRequest { mode: WriteMode::Replace, ..put_request(address, id, value, &no_context()) }
-}
-
-/// Returns an overwrite with a generated write ID, whose first attempt leaves no receipt.
-pub(super) fn generated_overwrite(cluster: &TestCluster, address: &Address, value: &str) -> PutRequest {
-    overwrite_request(address, WriteId::generate(cluster.now.wall_time, 1).as_u128(), value)
-}
-
-fn three_nodes() -> TestCluster {
-    TestCluster::new(3, 3, Durability::Os)
-}
+use super::*;
 
 #[test]
 fn write_without_a_context_replaces_what_a_quorum_shows() {
@@ -39,9 +12,7 @@ fn write_without_a_context_replaces_what_a_quorum_shows() {
     cluster.drop_filter = Box::new(|_| false);
     assert!(cluster.stored_item(2, &k).is_empty(), "n3 must have missed the write");
     assert_eq!(cluster.put(2, &overwrite_request(&k, 2, "b")).unwrap_put().versions, 1);
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["b"], "at n{}", at + 1);
-    }
+    assert_all_read(&mut cluster, &k, 3, &["b"]);
 }
 
 #[test]
@@ -51,8 +22,7 @@ fn concurrent_overwrites_at_different_coordinators_create_siblings() {
     cluster.put(0, &overwrite_request(&k, 1, "old")).unwrap_put();
     let first = cluster.send_put(0, &overwrite_request(&k, 2, "mine"));
     let second = cluster.send_put(1, &overwrite_request(&k, 3, "yours"));
-    cluster.deliver_all();
-    cluster.wait_response(first).unwrap_put();
+    cluster.finish(first).unwrap_put();
     cluster.wait_response(second).unwrap_put();
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["mine", "yours"]);
     cluster.put(2, &overwrite_request(&k, 4, "both")).unwrap_put();
@@ -108,8 +78,7 @@ fn retry_is_recognized_by_owner_that_received_writes_out_of_order() {
     for packet in late.into_iter().filter(|packet| packet.to == 1) {
         cluster.deliver(packet);
     }
-    cluster.deliver_all();
-    let response = cluster.wait_response(request_id).unwrap_put();
+    let response = cluster.finish(request_id).unwrap_put();
     // Isolate n1, the original coordinator.
     cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
     assert_eq!(cluster.put(2, &first).unwrap_put().dot, response.dot);
@@ -177,8 +146,7 @@ fn retry_is_recognized_by_owner_where_lww_write_lost() {
         cluster.put(1, &overwrite_request(&k, 2, "raced")).unwrap_put();
         cluster.drop_filter = Box::new(|_| false);
         cluster.deliver(late);
-        cluster.deliver_all();
-        cluster.wait_response(request_id).unwrap_put();
+        cluster.finish(request_id).unwrap_put();
         cluster.put(1, &overwrite_request(&k, 3, "since")).unwrap_put();
         cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
         cluster.put(2, &first).unwrap_put();
@@ -213,12 +181,11 @@ fn attempt_with_a_stale_pre_read_does_not_replace_a_later_write() {
         cluster.set_peer_up(early_peer, late_peer, false);
         cluster.repeat(early_peer, &first).unwrap_put();
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
-        let since = PutRequest { consistency: Consistency::strict(1), ..put_request(&k, 2, "since", &no_context()) };
+        let since = put_request(&k, 2, "since", &Bytes::new()).strict(1);
         cluster.put(late_peer, &since).unwrap_put();
         cluster.drop_filter = Box::new(|_| false);
         cluster.deliver(late);
-        cluster.deliver_all();
-        cluster.wait_response(slow).unwrap_put();
+        cluster.finish(slow).unwrap_put();
         assert_eq!(values(&cluster.get(0, &k, 5).unwrap_get()), visible);
     }
 }
@@ -234,7 +201,7 @@ fn late_pre_read_reply_does_not_misreport_stored_copies() {
     }
     let k = table_address("latest", "k");
     (0..3).for_each(|at| cluster.boot(at, at == 2));
-    cluster.put(0, &PutRequest { consistency: Consistency::strict(3), ..overwrite_request(&k, 1, "old") }).unwrap_put();
+    cluster.put(0, &overwrite_request(&k, 1, "old").strict(3)).unwrap_put();
     let retried = overwrite_request(&k, 2, "new");
     cluster.drop_filter = Box::new(|packet| packet.from == 0);
     cluster.put(0, &retried).unwrap_failure();
@@ -255,8 +222,7 @@ fn late_pre_read_reply_does_not_misreport_stored_copies() {
     cluster.deliver_all();
     cluster.nodes[2].disk.slow = false;
     cluster.complete_disk_reads(2);
-    cluster.deliver_all();
-    let response = cluster.wait_response(request_id).unwrap_put();
+    let response = cluster.finish(request_id).unwrap_put();
     assert_stored_as_reported(&cluster, &k, &response);
 }
 
@@ -266,8 +232,8 @@ fn late_pre_read_reply_does_not_misreport_stored_copies() {
 fn first_attempt_with_unfetchable_value_is_not_reported_as_stored() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &PutRequest { consistency: Consistency::strict(3), ..overwrite_request(&k, 1, "old") }).unwrap_put();
-    let retried = PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, 2, &"x".repeat(9_000)) };
+    cluster.put(0, &overwrite_request(&k, 1, "old").strict(3)).unwrap_put();
+    let retried = overwrite_request(&k, 2, &"x".repeat(9_000)).sloppy(0);
     cluster.drop_filter = Box::new(|packet| packet.from == 0);
     cluster.put(0, &retried).unwrap_failure();
     let is_value = |packet: &Packet| packet.frame.kind() == Some(Kind::ReadReply);
@@ -298,7 +264,7 @@ fn write_waiting_for_local_read_does_not_busy_loop() {
     }
     (0..3).for_each(|at| cluster.boot(at, false));
     cluster.nodes[0].disk.slow = true;
-    let put = PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&address("k"), 1, "v") };
+    let put = overwrite_request(&address("k"), 1, "v").sloppy(0);
     let request_id = cluster.send_put(0, &put);
     let now = cluster.now.instant;
     assert!(
@@ -306,16 +272,13 @@ fn write_waiting_for_local_read_does_not_busy_loop() {
     );
     cluster.nodes[0].disk.slow = false;
     cluster.complete_disk_reads(0);
-    cluster.deliver_all();
-    cluster.wait_response(request_id).unwrap_put();
+    cluster.finish(request_id).unwrap_put();
 }
 
 #[test]
 fn sloppy_overwrite_without_read_quorum_replaces_only_readable_versions() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
-    cluster
-        .put(owners[0], &PutRequest { consistency: Consistency::strict(3), ..overwrite_request(&k, 1, "seen") })
-        .unwrap_put();
+    cluster.put(owners[0], &overwrite_request(&k, 1, "seen").strict(3)).unwrap_put();
     let cut = owners[0];
     cluster.drop_filter = Box::new(move |packet| packet.to == cut || packet.from == cut);
     cluster.put(owners[1], &overwrite_request(&k, 2, "unseen")).unwrap_put();
@@ -326,7 +289,7 @@ fn sloppy_overwrite_without_read_quorum_replaces_only_readable_versions() {
     let strict = cluster.put(owners[0], &overwrite_request(&k, 3, "strict")).unwrap_failure();
     assert_eq!(strict.code, FailureCode::QuorumNotMet);
     assert!(strict.stored.is_empty() && strict.message.contains("nothing was written"), "{strict}");
-    let sloppy = PutRequest { consistency: Consistency::sloppy(0), ..generated_overwrite(&cluster, &k, "alone") };
+    let sloppy = generated_overwrite(&cluster, &k, "alone").sloppy(0);
     cluster.put(owners[0], &sloppy).unwrap_put();
     assert_eq!(cluster.stored_item(owners[0], &k).versions().len(), 1, "the local version must be replaced");
     cluster.boot(one, false);
@@ -342,10 +305,10 @@ fn sloppy_overwrite_stops_waiting_for_unresponsive_owners_before_deadline() {
     cluster.budget_ms = 400;
     let (one, other) = (owners[1], owners[2]);
     cluster.drop_filter = Box::new(move |packet| [one, other].iter().any(|at| packet.to == *at || packet.from == *at));
-    let put = PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, 1, "v") };
+    let put = overwrite_request(&k, 1, "v").sloppy(0);
     let stored = cluster.put(owners[0], &put).unwrap_put().stored;
     assert_eq!((stored.primaries(), stored.fallbacks()), (1, 1));
-    let counters = cluster.nodes[owners[0]].shard.as_ref().unwrap().counters().clone();
+    let counters = counters(&cluster, owners[0]).clone();
     assert_eq!(counters.overwrites_without_read_quorum, 1);
 }
 
@@ -356,17 +319,13 @@ fn sloppy_overwrite_leaves_time_for_fallbacks_of_slow_owners() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.budget_ms = 1_000;
     for id in 1..=3 {
-        let request_id = cluster.send_put(
-            owners[0],
-            &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, id, "slow", &no_context()) },
-        );
-        cluster.advance(Duration::from_millis(300));
-        cluster.deliver_all();
+        let request_id = cluster.send_put(owners[0], &put_request(&k, id, "slow", &Bytes::new()).strict(3));
+        cluster.step(Duration::from_millis(300));
         cluster.wait_response(request_id).unwrap_put();
     }
     let (one, other) = (owners[1], owners[2]);
     cluster.drop_filter = Box::new(move |packet| [one, other].iter().any(|at| packet.to == *at || packet.from == *at));
-    let put = PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, 9, "v") };
+    let put = overwrite_request(&k, 9, "v").sloppy(0);
     assert_eq!(cluster.put(owners[0], &put).unwrap_put().stored.fallbacks(), 1);
 }
 
@@ -375,9 +334,7 @@ fn sloppy_overwrite_leaves_time_for_fallbacks_of_slow_owners() {
 fn large_value_is_replaced_without_being_transferred() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster
-        .put(0, &PutRequest { consistency: Consistency::strict(3), ..overwrite_request(&k, 1, &"x".repeat(9_000)) })
-        .unwrap_put();
+    cluster.put(0, &overwrite_request(&k, 1, &"x".repeat(9_000)).strict(3)).unwrap_put();
     let request = cluster.send_put(0, &overwrite_request(&k, 2, "small"));
     let mut bytes = 0;
     while let Some(packet) = cluster.network.pop_front() {

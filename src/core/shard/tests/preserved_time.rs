@@ -1,18 +1,8 @@
 //! Tests for the puts of an import or a restore: their preserved write time, and their order among other writes.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Address, Consistency, Durability, Expiry, Hlc, WallTime, WriteId};
 use quorate_protocol::version::has_no_live_value;
-use quorate_protocol::wire::{FailureCode, PutRequest};
 
-use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
-use super::cluster::{TestCluster, address, put_request, table_address};
-use super::overwrite::generated_overwrite;
-use super::purge::{assert_values, delete, isolate};
-use crate::InjectedBug;
+use super::*;
 
 /// Reads an item, and returns the put of a restore that began at `start`.
 fn restoring_put(cluster: &mut TestCluster, address: &Address, start: WallTime) -> PutRequest {
@@ -29,13 +19,13 @@ fn later(cluster: &mut TestCluster) -> WallTime {
 #[test]
 fn restoring_put_loses_the_join_to_a_write_that_it_has_missed() {
     for (bug, expected) in [(None, "live"), (Some(InjectedBug::StampRestoreAtArrival), "restored")] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = table_address("latest", "k");
         cluster.inject_bug(bug);
         assert!(cluster.next_epoch());
         isolate(&mut cluster, 2);
         later(&mut cluster);
-        let live = PutRequest { consistency: Consistency::sloppy(1), ..generated_overwrite(&cluster, &k, "live") };
+        let live = generated_overwrite(&cluster, &k, "live").sloppy(1);
         cluster.put(2, &live).unwrap_put();
         let start = later(&mut cluster);
         let restore = restoring_put(&mut cluster, &k, start);
@@ -51,7 +41,7 @@ fn restoring_put_loses_the_join_to_a_write_that_it_has_missed() {
 fn restoring_put_is_refused_after_a_write_or_a_new_delete() {
     for bug in [None, Some(InjectedBug::RestoreOverLiveVersions)] {
         for table in ["t", "latest"] {
-            let mut cluster = three_nodes(Durability::Os);
+            let mut cluster = three_synced_nodes(Durability::Os);
             let [written, deleted] = ["written", "deleted"].map(|key| table_address(table, key));
             cluster.inject_bug(bug);
             let start = later(&mut cluster);
@@ -75,7 +65,7 @@ fn restoring_put_is_refused_after_a_write_or_a_new_delete() {
 #[test]
 fn restoring_put_replaces_an_older_delete_and_is_retried_once() {
     for table in ["t", "latest"] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = table_address(table, "k");
         delete(&mut cluster, 0, &k, 1);
         let start = later(&mut cluster);
@@ -95,13 +85,10 @@ fn restoring_put_replaces_an_older_delete_and_is_retried_once() {
 
 #[test]
 fn preserved_time_is_replicated_and_does_not_affect_the_timestamp() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let (k, now, time) = (address("k"), cluster.now.wall_time, Some(Hlc::from_bits(77)));
     let expires_at = Expiry::from_millis(now.as_millis() + 60_000).unwrap();
-    let put = |unique| PutRequest {
-        consistency: Consistency::strict(3),
-        ..put_request(&k, WriteId::generate(now, unique).as_u128(), "v", &Bytes::new())
-    };
+    let put = |unique| put_request(&k, WriteId::generate(now, unique).as_u128(), "v", &Bytes::new()).strict(3);
     cluster.put(0, &PutRequest { preserved_time: time, ..put(1) }).unwrap_put();
     cluster.put(0, &PutRequest { expires_at, ..put(2) }).unwrap_put();
 
@@ -118,7 +105,7 @@ fn preserved_time_is_replicated_and_does_not_affect_the_timestamp() {
 
 #[test]
 fn preserved_time_in_the_future_is_rejected() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let future = cluster.now.wall_time.as_millis() + u64::try_from(HLC_AHEAD_MAX.as_millis()).unwrap() + 1_000;
     let preserved_time = Some(Hlc::ZERO.tick(WallTime::from_millis(future)));
     let put = PutRequest { preserved_time, ..put_request(&address("k"), 1, "v", &Bytes::new()) };

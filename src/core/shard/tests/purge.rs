@@ -1,52 +1,12 @@
 //! Tests of I8 (deletes are permanent). The tests of the disk fence, admission and the quiet period are in `backups`.
 
-use std::time::Duration;
-
-use bytes::Bytes;
 use quorate_protocol::purge::PurgeBlocker;
-use quorate_protocol::replica::KeyKind;
-use quorate_protocol::types::{Address, Consistency, Durability, Hlc, WriteId};
-use quorate_protocol::version::{Siblings, checksum};
-use quorate_protocol::wire::{FailureCode, Kind, MergeRequest, PutReply, PutRequest, WriteMode};
 
-use super::anti_entropy::{
-    assert_converged, corrupt_record, drop_merges_to, heal_network, locate, put, run_exchanges, shard, three_nodes,
-};
-use super::cluster::{Packet, TestCluster, address, put_request, table_address, values};
-use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_get, sloppy_put};
-use super::known_bugs::shift_clocks;
 use super::merkle::checkpoint_key;
-use crate::{Counters, InjectedBug};
-
-pub(super) fn delete_request(address: &Address, id: u128, token: &Bytes) -> PutRequest {
-    let checksum = checksum(address, WriteId::new(id), true, &[]);
-    PutRequest { mode: WriteMode::Delete, checksum, ..put_request(address, id, "", token) }
-}
-
-/// Reads an item and deletes it with the context of that read.
-pub(super) fn delete(cluster: &mut TestCluster, at: usize, address: &Address, id: u128) -> PutReply {
-    let token = cluster.get(at, address, 2).unwrap_get().token;
-    cluster.put(at, &delete_request(address, id, &token)).unwrap_put()
-}
+use super::*;
 
 pub(super) fn is_stored(cluster: &TestCluster, at: usize, address: &Address) -> bool {
     cluster.nodes[at].disk.items.contains_key(&locate(cluster, address))
-}
-
-pub(super) fn counters(cluster: &TestCluster, at: usize) -> &Counters {
-    shard(cluster, at).counters()
-}
-
-/// Returns a copy of the first queued frame of `kind` that is addressed to node `to`.
-pub(super) fn find_packet(cluster: &TestCluster, kind: Kind, to: usize) -> Packet {
-    let fits = |packet: &&Packet| packet.to == to && packet.frame.kind() == Some(kind);
-    cluster.network.iter().find(fits).expect("a matching frame must be in transit").clone()
-}
-
-/// Returns the owners of an item, in preference order.
-pub(super) fn ranked_owners(cluster: &TestCluster, address: &Address) -> Vec<usize> {
-    let partition = locate(cluster, address).0;
-    cluster.owners(partition).into_iter().map(usize::from).collect()
 }
 
 /// Returns the address of another item in the same partition as `of`.
@@ -58,38 +18,12 @@ fn key_in_same_partition(cluster: &TestCluster, of: &Address) -> Address {
         .expect("one of 1,000 keys must share the partition")
 }
 
-/// Runs the cluster until a frame of `kind` is queued for node `to`, and returns a copy of that frame.
-pub(super) fn run_until_packet(cluster: &mut TestCluster, kind: Kind, to: usize) -> Packet {
-    for _ in 0..2_000 {
-        let is_in_flight = |packet: &Packet| packet.to == to && packet.frame.kind() == Some(kind);
-        if cluster.network.iter().any(is_in_flight) {
-            return find_packet(cluster, kind, to);
-        }
-        match cluster.network.pop_front() {
-            Some(packet) => cluster.deliver(packet),
-            None => cluster.advance(Duration::from_millis(50)),
-        }
-    }
-    panic!("no {kind:?} was sent to node {to}");
-}
-
 /// Writes to all owners through node 0, and returns a copy of the frame to node 2.
 pub(super) fn write_and_capture(cluster: &mut TestCluster, request: &PutRequest) -> Packet {
     let request_id = cluster.send_put(0, request);
     let late = run_until_packet(cluster, Kind::Merge, 2);
-    cluster.deliver_all();
-    cluster.wait_response(request_id).unwrap_put();
+    cluster.finish(request_id).unwrap_put();
     late
-}
-
-pub(super) fn restart(cluster: &mut TestCluster, at: usize) {
-    cluster.crash(at);
-    cluster.boot(at, false);
-}
-
-/// Drops all frames from and to a node, but not its purge gossip.
-pub(super) fn isolate(cluster: &mut TestCluster, node: usize) {
-    cluster.drop_filter = Box::new(move |packet| packet.to == node || packet.from == node);
 }
 
 /// Notifies a node that all its peer links are up, or that all are down.
@@ -104,17 +38,7 @@ pub(super) fn lose_record(cluster: &mut TestCluster, at: usize, address: &Addres
     let row = super::scrub::locate_row(cluster, address);
     cluster.nodes[at].disk.items.remove(&row).unwrap();
     cluster.nodes[at].disk.items.remove(&checkpoint_key(location.0));
-    restart(cluster, at);
-}
-
-/// Asserts what a strict read returns through each running node.
-#[track_caller]
-pub(super) fn assert_values(cluster: &mut TestCluster, address: &Address, expected: &[&str]) {
-    for at in 0..cluster.nodes.len() {
-        if cluster.nodes[at].shard.is_some() {
-            assert_eq!(values(&cluster.get(at, address, 2).unwrap_get()), expected, "at n{}", at + 1);
-        }
-    }
+    cluster.restart(at);
 }
 
 /// Heals the network, lets the replicas converge and returns whether a deleted item has a value again.
@@ -124,18 +48,9 @@ pub(super) fn is_resurrected(cluster: &mut TestCluster, address: &Address) -> bo
     !cluster.get(0, address, 2).unwrap_get().versions.is_empty()
 }
 
-/// Asserts that no disk has an item, a hint or an index row.
-#[track_caller]
-pub(super) fn assert_nothing_stored(cluster: &TestCluster) {
-    let kinds = [KeyKind::Item, KeyKind::Hint, KeyKind::ExpiryIndex, KeyKind::PurgeIndex].map(|kind| kind as u8);
-    for node in &cluster.nodes {
-        assert_eq!(node.disk.items.keys().find(|(_, key)| kinds.contains(&key[0])), None);
-    }
-}
-
 /// Returns three nodes that all have a value, and a copy of the frame that took it to node 2.
 pub(super) fn with_value() -> (TestCluster, Address, Packet) {
-    let (mut cluster, k) = (three_nodes(Durability::Sync), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Sync), address("k"));
     let late = write_and_capture(&mut cluster, &put_request(&k, 1, "old", &Bytes::new()));
     (cluster, k, late)
 }
@@ -167,7 +82,7 @@ fn deleted_item_is_purged_by_all_owners_even_after_a_restart() {
         let (mut cluster, k, _) = with_value();
         delete(&mut cluster, 1, &k, 2);
         if restarts {
-            (0..3).for_each(|at| restart(&mut cluster, at));
+            (0..3).for_each(|at| cluster.restart(at));
         }
         cluster.purge();
         assert_nothing_stored(&cluster);
@@ -225,12 +140,7 @@ fn hint_age_is_kept_when_a_hint_is_copied() {
         while cluster.next_epoch() && cluster.purge_state().horizon <= deleted_at {
             let now = Hlc::at(cluster.now.wall_time);
             set_links(&mut cluster, fallback, false);
-            cluster
-                .repeat(
-                    fallback,
-                    &PutRequest { consistency: Consistency::sloppy(1), ..sloppy_put(&k, 1, "old", &Bytes::new()) },
-                )
-                .unwrap_put();
+            cluster.repeat(fallback, &put_request(&k, 1, "old", &Bytes::new()).sloppy(1)).unwrap_put();
             drop_deliveries(&mut cluster, fallback, move |item| {
                 item.receipts().entries().iter().any(|receipt| receipt.stamp >= now)
             });
@@ -258,7 +168,7 @@ fn frame_fence_rejects_a_deleted_value_that_arrives_after_the_purge() {
 #[test]
 fn epoch_is_not_reported_before_an_fsync() {
     for durability in [Durability::Sync, Durability::Os] {
-        let mut cluster = three_nodes(durability);
+        let mut cluster = three_synced_nodes(durability);
         assert!(cluster.next_epoch());
         cluster.nodes[2].hold_fsync = true;
         assert!(!cluster.next_epoch());
@@ -315,7 +225,7 @@ fn unverified_owner_blocks_purging() {
 /// page of the index.
 #[test]
 fn purging_catches_up_after_an_outage_with_many_deletes() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
     isolate(&mut cluster, 0);
     cluster.put(0, &put_request(&k, 1, "lost", &Bytes::new())).unwrap_failure();
     heal_network(&mut cluster);
@@ -352,7 +262,7 @@ fn unreadable_tombstone_does_not_block_repair_and_is_purged_later() {
 #[test]
 fn leftover_tombstone_does_not_delete_a_value_written_after_the_purge() {
     for (table, with_context) in [("t", false), ("t", true), ("latest", false), ("latest", true)] {
-        let (mut cluster, k) = (three_nodes(Durability::Os), table_address(table, "k"));
+        let (mut cluster, k) = (three_synced_nodes(Durability::Os), table_address(table, "k"));
         let token = cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put().token;
         let late = write_and_capture(&mut cluster, &delete_request(&k, 2, &token));
         let token = if with_context { cluster.get(0, &k, 2).unwrap_get().token } else { Bytes::new() };
@@ -467,7 +377,7 @@ fn corruption_of_another_item_does_not_let_a_late_frame_undo_a_delete() {
         cluster.get(2, &other, 2);
         if corrupt.len() > 1 {
             run_exchanges(&mut cluster);
-            super::repair::accept_losses(&mut cluster);
+            accept_losses(&mut cluster);
         }
         for to in corrupt {
             assert_eq!(counters(&cluster, to).corrupt_items_repaired, 1);
@@ -502,7 +412,7 @@ fn fallback_rejects_an_old_context_that_it_cannot_check() {
     put(&mut cluster, owners[0], &k, 1, "unseen");
     let token = cluster.put(owners[0], &put_request(&k, 2, "mine", &Bytes::new())).unwrap_put().token;
     cluster.purge();
-    let request = PutRequest { consistency: Consistency::sloppy(1), ..sloppy_put(&k, 3, "new", &token) };
+    let request = put_request(&k, 3, "new", &token).sloppy(1);
     set_links(&mut cluster, fallbacks[0], false);
     assert_eq!(cluster.put(fallbacks[0], &request).unwrap_failure().code, FailureCode::QuorumNotMet);
     set_links(&mut cluster, fallbacks[0], true);
@@ -535,11 +445,11 @@ fn i15_recovered_tree_includes_purges() {
     let (mut cluster, k, _) = with_value();
     delete(&mut cluster, 0, &k, 2);
     run_exchanges(&mut cluster);
-    restart(&mut cluster, 2);
+    cluster.restart(2);
     let usage = shard(&cluster, 2).usage();
     assert_eq!((usage.items, usage.live_items), (1, 0));
     cluster.purge();
-    restart(&mut cluster, 2);
+    cluster.restart(2);
     let tree = shard(&cluster, 2).tree(locate(&cluster, &k).0).unwrap();
     assert_eq!((tree.root(), tree.usage().tables().len()), (0, 0));
     run_exchanges(&mut cluster);

@@ -1,43 +1,26 @@
 //! Tests of range reads: page contents, page boundaries, and items that the client must read with a separate get.
 
-use std::time::Duration;
-
-use bytes::Bytes;
 use quorate_protocol::replica::stripe_position;
-use quorate_protocol::types::{Address, Consistency, Durability, Expiry, Grouping, WriteId};
-use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{Body, Cursor, FailureCode, Kind, PutRequest, RangeReply, RangeRequest, WriteMode};
+use quorate_protocol::types::Grouping;
+use quorate_protocol::wire::{Cursor, RangeReply};
 
-use super::cluster::{Response, TestCluster, TestDisk, put_request, values};
-use super::hinted_handoff::{KeyFixture, five_nodes};
+use super::*;
 
 fn address_at(sort: &str) -> Address {
     Address::new("t".into(), "k".into(), Bytes::copy_from_slice(sort.as_bytes())).unwrap()
 }
 
-fn three_nodes() -> TestCluster {
-    TestCluster::new(3, 3, Durability::Os)
-}
-
 fn put(cluster: &mut TestCluster, node: usize, sort: &str, id: u128) {
-    cluster
-        .put(node, &PutRequest { mode: WriteMode::Replace, ..put_request(&address_at(sort), id, sort, &Bytes::new()) })
-        .unwrap_put();
+    cluster.put(node, &overwrite_request(&address_at(sort), id, sort)).unwrap_put();
 }
 
 fn delete(cluster: &mut TestCluster, node: usize, sort: &str, id: u128) {
-    let address = address_at(sort);
-    let checksum = checksum(&address, WriteId::new(id), true, b"");
-    let delete = PutRequest { mode: WriteMode::Delete, checksum, ..put_request(&address, id, "", &Bytes::new()) };
-    cluster.put(node, &delete).unwrap_put();
+    cluster.put(node, &delete_request(&address_at(sort), id, &Bytes::new())).unwrap_put();
 }
 
 fn request_range(cluster: &mut TestCluster, node: usize, range: &RangeRequest) -> Response {
-    let mut body = Vec::new();
-    range.encode(&mut body);
-    let id = cluster.send_request(node, Kind::Range, body);
-    cluster.deliver_all();
-    cluster.wait_response(id)
+    let id = cluster.send_request(node, Kind::Range, range.to_body().into());
+    cluster.finish(id)
 }
 
 fn page(cluster: &mut TestCluster, node: usize, range: &RangeRequest) -> RangeReply {
@@ -158,11 +141,7 @@ fn items_that_differ_between_owners_need_separate_get() {
 }
 
 fn delete_seen(cluster: &mut TestCluster, sort: &str) {
-    let address = address_at(sort);
-    let checksum = checksum(&address, WriteId::new(99), true, b"");
-    let delete =
-        PutRequest { mode: WriteMode::DeleteCurrent, checksum, ..put_request(&address, 99, "", &Bytes::new()) };
-    cluster.put(0, &delete).unwrap_put();
+    cluster.put(0, &blind_delete_request(&address_at(sort), 99)).unwrap_put();
 }
 
 /// If one peer is unresponsive, the coordinator queries another. If all are, the error names them, and the client can

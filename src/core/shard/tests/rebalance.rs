@@ -1,69 +1,9 @@
 //! Tests of partition moves: no write is lost, no deleted value is resurrected, and every move completes.
 
-use std::cell::RefCell;
-use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Duration;
+use quorate_protocol::ring::{DownCause, HealingState, OutNode, ReplicaRole, replan};
+use quorate_protocol::wire::PageRequest;
 
-use bytes::Bytes;
-use quorate_protocol::epoch::Verification;
-use quorate_protocol::ring::{
-    DownCause, HealingState, Layout, LayoutNode, OutNode, ReplicaConfig, ReplicaRole, replan,
-};
-use quorate_protocol::types::{Address, Consistency, Durability, NodeId, PartitionId};
-use quorate_protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PageRequest, PutRequest};
-
-use super::anti_entropy::{locate, run_exchanges, shard};
-use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
-use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
-use super::purge::delete_request;
-use crate::env::InjectedBug;
-
-/// Applies a new layout on every member that assigns all partitions to `nodes`.
-pub(super) fn change_layout(cluster: &mut TestCluster, nodes: &[u16]) {
-    let layout_node = |at: &u16| LayoutNode { node: NodeId::new(u128::from(*at) + 1), zone: String::new(), weight: 1 };
-    let newest = cluster.views.iter().map(|view| &view.layout).max_by_key(|layout| layout.id()).unwrap();
-    let layout = newest.next(nodes.iter().map(layout_node).collect(), Vec::new(), "ann").unwrap();
-    (0..cluster.nodes.len()).for_each(|at| apply_layout(cluster, at, &layout));
-}
-
-pub(super) fn apply_layout(cluster: &mut TestCluster, at: usize, layout: &Layout) {
-    let view = Arc::new((*cluster.views[at]).clone().with_new_layout(layout.clone()));
-    cluster.views[at] = view.clone();
-    let (now, node) = (cluster.now, &mut cluster.nodes[at]);
-    if let Some(shard) = &mut node.shard {
-        shard.set_view(now, view, &mut node.disk);
-        cluster.run_turn(at);
-    }
-}
-
-/// Runs the cluster until no running node has a move in progress. Panics after 300 s of virtual time.
-pub(super) fn finish_rebalance(cluster: &mut TestCluster) {
-    for _ in 0..1_200 {
-        cluster.advance(Duration::from_millis(250));
-        cluster.deliver_all();
-        if cluster.nodes.iter().filter_map(|node| node.shard.as_ref()).all(|shard| shard.moves().is_empty()) {
-            return;
-        }
-    }
-    let moves: Vec<_> = cluster.nodes.iter().filter_map(|node| Some(node.shard.as_ref()?.moves())).collect();
-    panic!("the rebalance did not finish: {moves:#?}");
-}
-
-/// Returns a cluster of `nodes` nodes in which the first three own every partition.
-pub(super) fn three_owners_of(nodes: u16) -> TestCluster {
-    let mut cluster = TestCluster::new(nodes, 3, Durability::Os);
-    change_layout(&mut cluster, &[0, 1, 2]);
-    finish_rebalance(&mut cluster);
-    cluster
-}
-
-pub(super) fn owners(cluster: &TestCluster, at: usize, partition: PartitionId) -> Vec<u128> {
-    let config: &ReplicaConfig = shard(cluster, at).replica_config(partition);
-    let mut owners: Vec<u128> = config.owners().iter().map(|node| node.as_u128() - 1).collect();
-    owners.sort_unstable();
-    owners
-}
+use super::*;
 
 /// An unverified learner needs a majority of the new replica set, which it lacks while n3 is down.
 #[test]
@@ -92,8 +32,7 @@ fn move_transfers_all_items_and_drops_old_copy() {
     for (id, key) in (1..).zip(&keys) {
         cluster.put(0, &put_request(key, id, "v", &Bytes::new())).unwrap_put();
     }
-    change_layout(&mut cluster, &[0, 1, 3]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 1, 3]);
     for key in &keys {
         let (partition, _) = locate(&cluster, key);
         assert_eq!(owners(&cluster, 3, partition), [0, 1, 3]);
@@ -110,10 +49,7 @@ fn i10_unreachable_node_keeps_its_partitions() {
     let mut cluster = three_owners_of(4);
     let before: Vec<_> = (0..8).map(|at| shard(&cluster, 0).replica_config(PartitionId::new(at)).clone()).collect();
     cluster.crash(2);
-    for _ in 0..40 {
-        cluster.advance(Duration::from_secs(60));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(40, Duration::from_secs(60));
     for at in [0, 1, 3] {
         let after: Vec<_> = (0..8).map(|of| shard(&cluster, at).replica_config(PartitionId::new(of)).clone()).collect();
         assert!(after == before && shard(&cluster, at).moves().is_empty(), "at n{}", at + 1);
@@ -126,8 +62,7 @@ fn move_completes_with_one_owner_unreachable() {
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(2);
-    change_layout(&mut cluster, &[0, 1, 3]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 1, 3]);
     assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 3]);
     assert_eq!(cluster.stored_item(3, &k), cluster.stored_item(0, &k));
     // After its restart, n3 learns of the move and drops its partitions.
@@ -164,13 +99,11 @@ fn canceled_move_copies_nothing_more() {
     }
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::PageReply));
     change_layout(&mut cluster, &[0, 1, 3]);
-    cluster.advance(Duration::from_millis(10));
-    cluster.deliver_all();
+    cluster.step(Duration::from_millis(10));
     assert!(!cluster.nodes[3].disk.partitions.is_empty());
 
     cluster.drop_filter = Box::new(|_| false);
-    change_layout(&mut cluster, &[0, 1, 2]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 1, 2]);
     let counters = shard(&cluster, 3).counters();
     assert_eq!((counters.transfer_received_items, counters.exchange_items_fetched), (0, 0));
     assert!(cluster.nodes[3].disk.partitions.is_empty());
@@ -186,8 +119,7 @@ fn node_is_added_while_a_member_is_down() {
         cluster.crash(at);
         cluster.boot(at, at == 3);
     }
-    change_layout(&mut cluster, &[0, 1, 3]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 1, 3]);
     run_handoff(&mut cluster);
     assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 3]);
     assert!(cluster.stored_item(3, &k) == cluster.stored_item(0, &k) && !shard(&cluster, 3).is_unverified());
@@ -218,8 +150,7 @@ fn two_joining_owners_do_not_wait_for_each_other() {
     let mut cluster = three_owners_of(5);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
-    change_layout(&mut cluster, &[0, 3, 4]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 3, 4]);
     assert_eq!(owners(&cluster, 4, locate(&cluster, &k).0), [0, 3, 4]);
     assert!([3, 4].iter().all(|at| cluster.stored_item(*at, &k) == cluster.stored_item(0, &k)));
 }
@@ -241,10 +172,7 @@ fn concurrent_layout_changes_converge() {
     for at in [2, 4] {
         apply_layout(&mut cluster, at, &b);
     }
-    for _ in 0..20 {
-        cluster.advance(Duration::from_millis(250));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(20, Duration::from_millis(250));
     let newest = if a.id() > b.id() { a } else { b };
     (0..5).for_each(|at| apply_layout(&mut cluster, at, &newest));
     finish_rebalance(&mut cluster);
@@ -262,13 +190,11 @@ fn write_that_spans_a_move_gets_one_dot() {
     let k = address("k");
     cluster.budget_ms = 60_000;
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
-    let write = cluster
-        .send_put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v", &Bytes::new()) });
+    let write = cluster.send_put(0, &put_request(&k, 1, "v", &Bytes::new()).strict(3));
     cluster.deliver_all();
     let dot = cluster.stored_item(0, &k).versions()[0].dot;
     cluster.drop_filter = Box::new(|_| false);
-    change_layout(&mut cluster, &[0, 1, 3]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 1, 3]);
     assert_eq!(cluster.wait_response(write).unwrap_put().dot, dot);
     for at in [0, 1, 3] {
         let dots: Vec<_> = cluster.stored_item(at, &k).versions().iter().map(|version| version.dot).collect();
@@ -284,17 +210,14 @@ fn returning_owner_hands_over_unique_writes_before_leaving() {
         let mut cluster = three_owners_of(4);
         let k = address("k");
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
-        cluster
-            .put(2, &PutRequest { consistency: Consistency::strict(1), ..put_request(&k, 1, "v", &Bytes::new()) })
-            .unwrap_put();
+        cluster.put(2, &put_request(&k, 1, "v", &Bytes::new()).strict(1)).unwrap_put();
         cluster.crash(2);
         cluster.drop_filter = Box::new(|_| false);
-        change_layout(&mut cluster, &[0, 1, 3]);
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, &[0, 1, 3]);
         assert!(cluster.stored_item(3, &k).is_empty(), "only n3 may have the write");
         cluster.boot(2, false);
         if let Some(bug) = bug {
-            cluster.nodes[2].shard.as_mut().unwrap().inject_bug(bug);
+            cluster.shard_mut(2).inject_bug(bug);
         }
         finish_rebalance(&mut cluster);
         assert!(cluster.nodes[2].disk.partitions.is_empty(), "n3 must have dropped its partitions");
@@ -315,8 +238,7 @@ fn new_owner_rejects_value_purged_before_it_joined() {
     cluster.put(0, &delete_request(&k, 2, &first.token)).unwrap_put();
     cluster.purge();
     assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "the item must be purged");
-    change_layout(&mut cluster, &[0, 1, 3]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0, 1, 3]);
     let mut body = Vec::new();
     MergeRequest { address: k.clone(), record }.encode(&mut body);
     let name = shard(&cluster, 3).replica_config(locate(&cluster, &k).0).id();
@@ -326,27 +248,15 @@ fn new_owner_rejects_value_purged_before_it_joined() {
     assert!(cluster.stored_item(3, &k).is_deleted(), "{:?}", cluster.stored_item(3, &k));
 }
 
-/// Returns a filter for the exchanges under any later replica configuration. It lets learners warm up, and then keeps
-/// the next move in its joint phase.
-pub(super) fn joint_phase_exchanges(cluster: &TestCluster) -> Box<dyn Fn(&Packet) -> bool> {
-    let current: Vec<_> = (0..8).map(|at| shard(cluster, 0).replica_config(PartitionId::new(at)).id()).collect();
-    Box::new(move |Packet { frame, .. }| {
-        frame.kind() == Some(Kind::Compare) && !current.iter().any(|id| frame.header.has_layout(*id))
-    })
-}
-
 #[test]
 fn hint_for_former_owner_is_redirected_to_current_owners() {
     let KeyFixture { mut cluster, k, owners: before, .. } = five_nodes();
     let lost = before[2];
     cluster.crash(lost);
-    cluster
-        .put(before[0], &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "v", &Bytes::new()) })
-        .unwrap_put();
+    cluster.put(before[0], &put_request(&k, 1, "v", &Bytes::new()).sloppy(3)).unwrap_put();
     assert_eq!(hint_count(&cluster), 1);
     let left: Vec<u16> = (0..5).filter(|at| usize::from(*at) != lost).collect();
-    change_layout(&mut cluster, &left);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &left);
     run_handoff(&mut cluster);
     assert_eq!(hint_count(&cluster), 0);
     for at in owners(&cluster, before[0], locate(&cluster, &k).0) {
@@ -406,8 +316,7 @@ fn i4_lost_partition_stays_unverified_across_restarts_until_synced() {
     cluster.drop_filter = Box::new(|_| false);
     run_handoff(&mut cluster);
     assert!(!shard(&cluster, 1).is_unverified());
-    cluster.crash(1);
-    cluster.boot(1, false);
+    cluster.restart(1);
     assert!(!shard(&cluster, 1).is_unverified(), "the verified state must survive a restart");
     assert_eq!(cluster.stored_item(1, &k), cluster.stored_item(0, &k));
 }
@@ -421,8 +330,7 @@ fn i4_end_of_transfer_keeps_pending_unverified_mark() {
     (cluster.nodes[1].disk, cluster.nodes[1].hold_fsync) = (TestDisk::default(), true);
     cluster.boot(1, false);
     run_handoff(&mut cluster);
-    cluster.crash(1);
-    cluster.boot(1, false);
+    cluster.restart(1);
     let partition = PartitionId::new(0);
     assert_eq!(owners(&cluster, 1, partition), [0, 1, 2]);
     assert!(shard(&cluster, 1).local.readiness().is_unverified(partition));
@@ -437,20 +345,18 @@ fn replica_with_different_config_does_not_count_toward_quorum() {
         let k = address("k");
         let old = cluster.views[0].clone();
         cluster.crash(0);
-        change_layout(&mut cluster, &[1, 2, 3]);
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, &[1, 2, 3]);
         // n1 restarts with its old view and receives no replica configurations.
         cluster.views[0] = old;
         cluster.drop_filter =
             Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::ReplicaConfig | Kind::ReplicaConfigReply)));
         cluster.boot(0, false);
         for (at, bug) in (1..3).zip(bug.into_iter().cycle()) {
-            cluster.nodes[at].shard.as_mut().unwrap().inject_bug(bug);
+            cluster.shard_mut(at).inject_bug(bug);
         }
         let write = cluster.send_put(0, &put_request(&k, 1, "v", &Bytes::new()));
         cluster.deliver_all();
-        cluster.advance(Duration::from_secs(5));
-        cluster.deliver_all();
+        cluster.step(Duration::from_secs(5));
         if bug.is_some() {
             cluster.wait_response(write).unwrap_put();
             continue;
@@ -471,8 +377,7 @@ fn value_on_only_one_current_owner_does_not_block_move() {
     cluster.drop_filter = joint_phase_exchanges(&cluster);
     change_layout(&mut cluster, &[2, 3, 4]);
     while owners(&cluster, 2, location.0) != [0, 1, 2, 3, 4] {
-        cluster.advance(Duration::from_millis(100));
-        cluster.deliver_all();
+        cluster.step(Duration::from_millis(100));
     }
     for at in [0, 1] {
         cluster.crash(at);
@@ -493,25 +398,19 @@ fn i8_owner_with_undelivered_hint_does_not_purge() {
         let KeyFixture { mut cluster, k, owners: before, fallbacks } = five_nodes();
         let (target, fallback) = (before[2], fallbacks[0]);
         cluster.crash(target);
-        cluster
-            .put(
-                before[0],
-                &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "old", &Bytes::new()) },
-            )
-            .unwrap_put();
+        cluster.put(before[0], &put_request(&k, 1, "old", &Bytes::new()).sloppy(3)).unwrap_put();
         assert_eq!(cluster.nodes[fallback].disk.hints().len(), 1);
         // Block the delivery of the hint.
         let (from, to) = (fallback, target);
         cluster.drop_filter =
             Box::new(move |packet| packet.frame.kind() == Some(Kind::Merge) && (packet.from, packet.to) == (from, to));
         cluster.boot(target, false);
-        change_layout(&mut cluster, &[before[0], target, fallback].map(|at| u16::try_from(at).unwrap()));
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, &[before[0], target, fallback].map(|at| u16::try_from(at).unwrap()));
         assert_eq!(owners(&cluster, fallback, locate(&cluster, &k).0).len(), 3);
         let seen = cluster.get(before[0], &k, 2).unwrap_get().token;
         cluster.put(before[0], &delete_request(&k, 2, &seen)).unwrap_put();
         if let Some(bug) = bug {
-            cluster.nodes[fallback].shard.as_mut().unwrap().inject_bug(bug);
+            cluster.shard_mut(fallback).inject_bug(bug);
         }
         assert_eq!(cluster.try_purge(), bug.is_some());
         assert_eq!(cluster.stored_item(fallback, &k).is_empty(), bug.is_some());
@@ -526,12 +425,11 @@ fn i8_owner_with_undelivered_hint_does_not_purge() {
 /// when it shrinks again.
 #[test]
 fn cluster_grows_from_one_node_to_three_and_back() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let keys: Vec<_> = (0..20).map(|at| address(&format!("k{at}"))).collect();
     let mut id = 0;
     for nodes in [&[0][..], &[0, 1, 2], &[2], &[1, 2]] {
-        change_layout(&mut cluster, nodes);
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, nodes);
         for (at, key) in keys.iter().enumerate() {
             id += 1;
             let seen = if id > 20 { cluster.get(at % 3, key, 2).unwrap_get().token } else { Bytes::new() };
@@ -568,10 +466,7 @@ fn partition_transfer_resumes_after_restart() {
         requested.iter().filter(|page| !page.after.is_empty()).count() > 1
     });
     change_layout(&mut cluster, &[0, 1, 3]);
-    for _ in 0..20 {
-        cluster.advance(Duration::from_millis(10));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(20, Duration::from_millis(10));
     let after = pages.borrow().iter().map(|page| page.after.clone()).max().unwrap();
     assert!(!after.is_empty());
     cluster.crash(3);
@@ -604,12 +499,12 @@ fn ready_owner_that_restarts_before_its_promotion_stays_verified() {
     let is_joint_exchange = joint_phase_exchanges(&cluster);
     cluster.drop_filter = Box::new(move |packet| packet.from == 4 && is_joint_exchange(packet));
     change_layout(&mut cluster, &[0, 3, 4]);
-    super::anti_entropy::run_exchanges(&mut cluster);
+    run_exchanges(&mut cluster);
     // After the restart, node 3 can neither catch up again nor be verified.
     cluster.drop_filter = Box::new(|packet| packet.from == 3 && packet.frame.kind() == Some(Kind::Compare));
     cluster.nodes[3].shard = None;
     cluster.boot(3, false);
-    (0..2).for_each(|_| super::anti_entropy::run_exchanges(&mut cluster));
+    (0..2).for_each(|_| run_exchanges(&mut cluster));
     assert_eq!(owners(&cluster, 3, PartitionId::new(0)), [0, 3, 4]);
     assert!(!shard(&cluster, 3).is_unverified());
 }

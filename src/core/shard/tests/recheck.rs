@@ -1,14 +1,6 @@
 //! Tests of H8 (partners are rechecked).
 
-use bytes::Bytes;
-use quorate_protocol::types::Durability;
-use quorate_protocol::wire::Kind;
-
-use super::anti_entropy::{heal_network, locate, put, run_exchanges, shard, three_nodes};
-use super::cluster::{Packet, Response, TestDisk, address, put_request};
-use super::purge::{assert_values, isolate, restart};
-use super::rebalance::{change_layout, finish_rebalance, owners, three_owners_of};
-use crate::InjectedBug;
+use super::*;
 
 /// The trace in the documentation of `crate::recheck`, with a, b, c and m as nodes 0 to 3.
 #[test]
@@ -49,7 +41,7 @@ fn partner_that_lost_its_disk_after_its_exchange_does_not_count() {
 #[test]
 fn unverified_replica_repeats_the_exchange_with_a_partner_that_has_changed() {
     for bug in [None, Some(InjectedBug::SkipRecheck)] {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         cluster.crash(1);
         cluster.swap_disk(2, TestDisk::default());
         cluster.inject_bug(bug);
@@ -57,7 +49,7 @@ fn unverified_replica_repeats_the_exchange_with_a_partner_that_has_changed() {
 
         // Node 0 replies to the recheck, but no new exchange with it can complete.
         cluster.drop_filter = Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::Merge | Kind::Diff)));
-        restart(&mut cluster, 0);
+        cluster.restart(0);
         cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_failure();
         cluster.boot(1, false);
         run_exchanges(&mut cluster);

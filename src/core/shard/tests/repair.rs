@@ -1,18 +1,7 @@
 //! Tests of I38 (repair does no harm) and I39 (damage stays local).
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::epoch::Verification;
-use quorate_protocol::types::{Address, CHUNKS_TABLE, Durability};
-
-use super::anti_entropy::{
-    assert_converged, drop_merges_to, heal_network, locate, put, run_exchanges, send_many_siblings, shard, three_nodes,
-};
-use super::cluster::{Response, TestCluster, TestDisk, address, table_address, values};
-use super::purge::restart;
-use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
-use crate::InjectedBug;
+use super::anti_entropy::send_many_siblings;
+use super::*;
 
 fn damage(cluster: &mut TestCluster, nodes: &[usize], address: &Address) {
     for at in nodes {
@@ -25,15 +14,9 @@ fn lost_counts(cluster: &TestCluster) -> Vec<usize> {
     (0..cluster.nodes.len()).map(|at| shard(cluster, at).lost_items().count()).collect()
 }
 
-/// Accepts the losses that the running nodes report, and lets them finish their repairs.
-pub(super) fn accept_losses(cluster: &mut TestCluster) {
-    cluster.nodes.iter_mut().filter_map(|node| node.shard.as_mut()).for_each(crate::Shard::accept_majority_loss);
-    run_exchanges(cluster);
-}
-
 #[test]
 fn i38_files_that_no_owner_can_read_are_kept_and_reported_only_much_later() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = table_address(CHUNKS_TABLE, "k");
     let value = "v".repeat(2_000);
     put(&mut cluster, 0, &k, 1, &value);
@@ -53,23 +36,23 @@ fn i38_files_that_no_owner_can_read_are_kept_and_reported_only_much_later() {
 
 #[test]
 fn i38_lost_item_is_listed_across_restarts_until_accepted() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
     damage(&mut cluster, &[0, 1, 2], &k);
     run_exchanges(&mut cluster);
-    (0..3).for_each(|at| restart(&mut cluster, at));
+    (0..3).for_each(|at| cluster.restart(at));
     assert_eq!(lost_counts(&cluster), [1; 3]);
     cluster.get(0, &k, 1).unwrap_failure();
     accept_losses(&mut cluster);
-    (0..3).for_each(|at| restart(&mut cluster, at));
+    (0..3).for_each(|at| cluster.restart(at));
     assert_eq!(lost_counts(&cluster), [0; 3]);
     assert!(values(&cluster.get(0, &k, 3).unwrap_get()).is_empty());
 }
 
 #[test]
 fn i38_unreadable_copy_is_kept_if_its_replacement_would_not_fit_a_record() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
     send_many_siblings(&mut cluster, 0, &k, 1);
@@ -82,7 +65,7 @@ fn i38_unreadable_copy_is_kept_if_its_replacement_would_not_fit_a_record() {
 
 #[test]
 fn i39_two_owners_repair_each_other_while_the_third_is_down() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let items = ["a", "b"].map(|sort| Address::new("t".into(), "k".into(), Bytes::from(sort)).unwrap());
     for (at, item) in items.iter().enumerate() {
         put(&mut cluster, 0, item, at as u128 + 1, "v");
@@ -105,8 +88,7 @@ fn i39_lost_item_stops_no_move_or_purge_and_is_never_absent() {
         let k = address("k");
         put(&mut cluster, 0, &k, 1, "v");
         damage(&mut cluster, &[0, 1, 2], &k);
-        change_layout(&mut cluster, &[3, 4, 5]);
-        finish_rebalance(&mut cluster);
+        rebalance_to(&mut cluster, &[3, 4, 5]);
         cluster.purge();
         assert_eq!(matches!(cluster.get(3, &k, 2), Response::Get(_)), bug.is_some());
         assert_eq!(lost_counts(&cluster) == [0, 0, 0, 1, 1, 1], bug.is_none());
@@ -115,7 +97,7 @@ fn i39_lost_item_stops_no_move_or_purge_and_is_never_absent() {
 
 #[test]
 fn i39_stale_unreadable_copy_is_repaired_after_all_owners_lose_power() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
     drop_merges_to(&mut cluster, 2);
@@ -131,7 +113,7 @@ fn i39_stale_unreadable_copy_is_repaired_after_all_owners_lose_power() {
 /// The write of "w" is only on the wiped disk and in the unreadable record.
 #[test]
 fn i39_wiped_owner_is_verified_around_a_lost_item_that_can_still_return() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
     drop_merges_to(&mut cluster, 2);

@@ -1,32 +1,19 @@
 //! Tests of request limits, forwarding, slow disks, slow peers and invalid frames.
 
-use std::time::Duration;
-
-use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::VERSIONS_MAX;
-use quorate_protocol::types::{Consistency, Durability};
-use quorate_protocol::wire::{Body, FailureCode, Frame, Header, Kind, PutRequest};
 
-use super::cluster::{Packet, TestCluster, address, put_request, values};
-
-fn three_nodes() -> TestCluster {
-    TestCluster::new(3, 3, Durability::Os)
-}
-
-fn no_context() -> Bytes {
-    Bytes::new()
-}
+use super::*;
 
 #[test]
 fn sixty_fifth_sibling_is_rejected_with_remedy() {
     let mut cluster = three_nodes();
     let k = address("k");
     for n in 0..VERSIONS_MAX {
-        cluster.put(n % 3, &put_request(&k, n as u128 + 1, &n.to_string(), &no_context())).unwrap_put();
+        cluster.put(n % 3, &put_request(&k, n as u128 + 1, &n.to_string(), &Bytes::new())).unwrap_put();
     }
-    let failure = cluster.put(0, &put_request(&k, 1000, "one more", &no_context())).unwrap_failure();
+    let failure = cluster.put(0, &put_request(&k, 1000, "one more", &Bytes::new())).unwrap_failure();
     assert_eq!(failure.code, FailureCode::TooManySiblings);
     assert!(failure.message.contains("64") && failure.message.contains("with the context"), "{failure}");
     let seen = cluster.get(0, &k, 2).unwrap_get();
@@ -38,7 +25,7 @@ fn sixty_fifth_sibling_is_rejected_with_remedy() {
 #[test]
 fn oversized_value_is_rejected_and_error_names_limit() {
     let mut cluster = three_nodes();
-    let failure = cluster.put(0, &put_request(&address("k"), 1, &"x".repeat(10_001), &no_context())).unwrap_failure();
+    let failure = cluster.put(0, &put_request(&address("k"), 1, &"x".repeat(10_001), &Bytes::new())).unwrap_failure();
     assert_eq!(failure.code, FailureCode::TooLarge);
     assert!(failure.message.contains("10001 bytes") && failure.message.contains("is 10000"), "{failure}");
 }
@@ -47,9 +34,7 @@ fn oversized_value_is_rejected_and_error_names_limit() {
 fn out_of_range_quorums_are_rejected() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let failure = cluster
-        .put(0, &PutRequest { consistency: Consistency::strict(4), ..put_request(&k, 1, "v", &no_context()) })
-        .unwrap_failure();
+    let failure = cluster.put(0, &put_request(&k, 1, "v", &Bytes::new()).strict(4)).unwrap_failure();
     assert_eq!((failure.code, failure.message.as_str()), {
         (FailureCode::BadInput, "write quorum w = 4 is out of range; use 1 to n = 3, the replication factor")
     });
@@ -60,7 +45,7 @@ fn out_of_range_quorums_are_rejected() {
 fn forged_and_foreign_contexts_are_rejected() {
     let mut cluster = three_nodes();
     let (k, l) = (address("k"), address("l"));
-    cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let token = cluster.get(0, &k, 2).unwrap_get().token;
     let failure = cluster.put(0, &put_request(&l, 2, "v", &token)).unwrap_failure();
     assert!(failure.message.contains("belongs to another table, key or sort key"), "{failure}");
@@ -79,7 +64,7 @@ fn any_node_accepts_requests_for_any_key() {
     for n in 0..40_u16 {
         let k = address(&n.to_string());
         let at = usize::from(n % 5);
-        cluster.put(at, &put_request(&k, u128::from(n) + 1, "v", &no_context())).unwrap_put();
+        cluster.put(at, &put_request(&k, u128::from(n) + 1, "v", &Bytes::new())).unwrap_put();
         assert_eq!(values(&cluster.get((at + 2) % 5, &k, 2).unwrap_get()), ["v"]);
     }
     let forwarded: u64 =
@@ -96,11 +81,10 @@ fn forwarder_tries_next_owner_when_first_goes_down() {
         let partition = quorate_protocol::ring::partition_of(hash, 3);
         let owners = cluster.owners(partition);
         let non_owner = (0..4_u16).find(|at| !owners.contains(at)).unwrap();
-        let id = cluster.send_put(usize::from(non_owner), &put_request(&k, 1, "v", &no_context()));
+        let id = cluster.send_put(usize::from(non_owner), &put_request(&k, 1, "v", &Bytes::new()));
         let owner = cluster.network.front().unwrap().to;
         cluster.crash(owner);
-        cluster.deliver_all();
-        cluster.wait_response(id).unwrap_put();
+        cluster.finish(id).unwrap_put();
         cluster.boot(owner, false);
     }
 }
@@ -109,7 +93,7 @@ fn forwarder_tries_next_owner_when_first_goes_down() {
 fn operations_waiting_on_one_disk_read_resume_in_order() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put();
     let seen = cluster.get(0, &k, 2).unwrap_get().token;
     cluster.nodes[0].disk.slow = true;
     let first = cluster.send_put(0, &put_request(&k, 2, "a", &seen));
@@ -119,8 +103,7 @@ fn operations_waiting_on_one_disk_read_resume_in_order() {
     assert_eq!(cluster.nodes[0].disk.pending_reads.len(), 1, "the operations must share one disk read");
     assert!(cluster.responses.is_empty());
     cluster.complete_disk_reads(0);
-    cluster.deliver_all();
-    cluster.wait_response(first).unwrap_put();
+    cluster.finish(first).unwrap_put();
     cluster.wait_response(second).unwrap_put();
     assert_eq!(values(&cluster.wait_response(read).unwrap_get()), ["a", "b"]);
     cluster.nodes[0].disk.slow = false;
@@ -131,7 +114,7 @@ fn operations_waiting_on_one_disk_read_resume_in_order() {
 fn unresponsive_peer_is_hedged_and_then_avoided() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.get(0, &k, 2).unwrap_get();
     // The peer that n1 queries first stops responding while its link stays up.
     let id = cluster.send_get(0, &k, 2);
@@ -139,16 +122,14 @@ fn unresponsive_peer_is_hedged_and_then_avoided() {
     cluster.drop_filter = Box::new(move |packet: &Packet| packet.to == unresponsive);
     cluster.deliver_all();
     assert!(cluster.responses.is_empty());
-    cluster.advance(Duration::from_millis(11));
-    cluster.deliver_all();
+    cluster.step(Duration::from_millis(11));
     assert_eq!(values(&cluster.wait_response(id).unwrap_get()), ["v"]);
-    let hedges = |cluster: &TestCluster| cluster.nodes[0].shard.as_ref().unwrap().counters().hedges;
+    let hedges = |cluster: &TestCluster| counters(cluster, 0).hedges;
     assert_eq!(hedges(&cluster), 1);
     for _ in 0..50 {
         let id = cluster.send_get(0, &k, 2);
         assert_ne!(cluster.network.front().unwrap().to, unresponsive, "a slow peer must not be queried first");
-        cluster.deliver_all();
-        cluster.wait_response(id).unwrap_get();
+        cluster.finish(id).unwrap_get();
     }
     assert_eq!(hedges(&cluster), 1);
 }
@@ -158,7 +139,7 @@ fn frame_with_mismatched_config_is_not_applied() {
     let mut cluster = three_nodes();
     let k = address("k");
     let record = {
-        cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+        cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
         cluster.stored_item(0, &k).to_record()
     };
     let l = address("l");
@@ -175,7 +156,7 @@ fn frame_with_mismatched_config_is_not_applied() {
 fn late_duplicate_and_unsolicited_replies_are_ignored() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let id = cluster.send_put(0, &put_request(&k, 1, "v", &no_context()));
+    let id = cluster.send_put(0, &put_request(&k, 1, "v", &Bytes::new()));
     let mut replies = Vec::new();
     while let Some(packet) = cluster.network.pop_front() {
         if packet.to == 0 {
@@ -196,11 +177,9 @@ fn late_duplicate_and_unsolicited_replies_are_ignored() {
 fn stopping_shard_rejects_clients_and_still_serves_peers() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.nodes[0].shard.as_mut().unwrap().start_shutdown();
-    assert_eq!(cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_failure().code, FailureCode::Stopping);
-    cluster
-        .put(1, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 2, "v", &no_context()) })
-        .unwrap_put();
+    cluster.shard_mut(0).start_shutdown();
+    assert_eq!(cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_failure().code, FailureCode::Stopping);
+    cluster.put(1, &put_request(&k, 2, "v", &Bytes::new()).strict(3)).unwrap_put();
 }
 
 proptest! {
@@ -217,7 +196,7 @@ proptest! {
     ) {
         let mut cluster = three_nodes();
         let k = address("k");
-        cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
+        cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
         let layout = cluster.views[0].layout.id();
         for (kind, correlation, body, shifted) in frames {
             let Some(kind) = Kind::from_u8(kind % 64) else { continue };
@@ -237,7 +216,7 @@ proptest! {
         slow in any::<bool>(),
     ) {
         let mut cluster = three_nodes();
-        let mut tokens = vec![no_context(); 3];
+        let mut tokens = vec![Bytes::new(); 3];
         let mut acknowledged: Vec<std::collections::BTreeSet<String>> = vec![std::collections::BTreeSet::default(); 3];
         let mut visible: Vec<std::collections::BTreeSet<String>> = vec![std::collections::BTreeSet::default(); 3];
         for (n, (step, at, key, flag)) in steps.into_iter().enumerate() {
@@ -245,8 +224,7 @@ proptest! {
             let key = usize::from(key);
             match step {
                 0 => {
-                    cluster.crash(at);
-                    cluster.boot(at, false);
+                    cluster.restart(at);
                 }
                 1 => cluster.drop_filter = Box::new(move |packet| packet.to == at && flag),
                 2 => cluster.drop_filter = Box::new(|_| false),
@@ -256,7 +234,7 @@ proptest! {
                     cluster.deliver_all();
                     (0..3).for_each(|node| cluster.complete_disk_reads(node));
                     cluster.deliver_all();
-                    if let super::cluster::Response::Get(reply) = cluster.wait_response(id) {
+                    if let Response::Get(reply) = cluster.wait_response(id) {
                         visible[key] = values(&reply).into_iter().collect();
                         for write in &acknowledged[key] {
                             prop_assert!(visible[key].contains(write), "acknowledged write {write} was lost");
@@ -265,7 +243,7 @@ proptest! {
                     }
                 }
                 _ => {
-                    let token = if flag { tokens[key].clone() } else { no_context() };
+                    let token = if flag { tokens[key].clone() } else { Bytes::new() };
                     let id = cluster.send_put(at, &put_request(&k, n as u128 + 1, &n.to_string(), &token));
                     cluster.deliver_all();
                     (0..3).for_each(|node| cluster.complete_disk_reads(node));
@@ -274,7 +252,7 @@ proptest! {
                     // Even a failed put may be stored on some replica, so the values in its context may now be
                     // replaced.
                     acknowledged[key].retain(|write| !replaced.contains(write));
-                    if let super::cluster::Response::Put(_) = cluster.wait_response(id) {
+                    if let Response::Put(_) = cluster.wait_response(id) {
                         acknowledged[key].insert(n.to_string());
                     }
                 }

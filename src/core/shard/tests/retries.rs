@@ -1,29 +1,16 @@
 //! Tests of I3 (retries are idempotent) for attempts that arrive after the recent-writes logs have forgotten their
 //! write.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::replica::KeyKind;
 use quorate_protocol::types::limits::RECEIPTS_MAX;
-use quorate_protocol::types::{Address, Consistency, Durability, WallTime, WriteId};
-use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
 
-use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
-use super::cluster::{Packet, TestCluster, address, put_request, table_address};
-use super::hinted_handoff::{KeyFixture, five_nodes, sloppy_put};
-use super::purge::{assert_nothing_stored, assert_values, delete, is_resurrected, isolate, restart};
-use crate::InjectedBug;
-
-fn overwrite(address: &Address, id: u128, value: &str) -> PutRequest {
-    PutRequest { mode: WriteMode::Replace, ..put_request(address, id, value, &Bytes::new()) }
-}
+use super::purge::is_resurrected;
+use super::*;
 
 /// Empties all recent-writes logs, as a burst of writes to other items would.
 fn clear_recent_writes(cluster: &mut TestCluster) {
     for at in 0..cluster.nodes.len() {
         cluster.nodes[at].disk.items.retain(|(_, key), _| key[0] != KeyKind::LogEntry as u8);
-        restart(cluster, at);
+        cluster.restart(at);
     }
 }
 
@@ -43,13 +30,13 @@ fn check_paused_attempt(paused: usize, bug: InjectedBug) {
     for bug in [None, Some(bug)] {
         let KeyFixture { mut cluster, k, fallbacks, .. } = five_nodes();
         cluster.inject_bug(bug);
-        let request = cluster.send_put(fallbacks[0], &overwrite(&k, 1, "v1"));
+        let request = cluster.send_put(fallbacks[0], &overwrite_request(&k, 1, "v1"));
         let attempts = [intercept_put(&mut cluster), intercept_put(&mut cluster)];
         let running = attempts[1 - paused].clone();
         isolate(&mut cluster, attempts[paused].to);
         cluster.deliver(running.clone());
         cluster.wait_response(request).unwrap_put();
-        cluster.put(running.to, &overwrite(&k, 2, "v2")).unwrap_put();
+        cluster.put(running.to, &overwrite_request(&k, 2, "v2")).unwrap_put();
         clear_recent_writes(&mut cluster);
         heal_network(&mut cluster);
         cluster.deliver(attempts[paused].clone());
@@ -71,7 +58,7 @@ fn paused_repeat_does_not_overwrite_a_later_write() {
 #[test]
 fn stranded_first_attempt_does_not_return_after_a_delete() {
     for bug in [None, Some(InjectedBug::OmitReceipts)] {
-        let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
         cluster.inject_bug(bug);
         let put = put_request(&k, 1, "v", &Bytes::new());
         isolate(&mut cluster, 2);
@@ -88,7 +75,7 @@ fn stranded_first_attempt_does_not_return_after_a_delete() {
 #[test]
 fn attempt_that_no_owner_has_seen_does_not_undo_a_delete() {
     for purges in [false, true] {
-        let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
         let (put, disk) = (put_request(&k, 1, "v", &Bytes::new()), cluster.nodes[2].disk.clone());
         cluster.send_put(2, &put);
         let late = std::mem::take(&mut cluster.network);
@@ -108,16 +95,16 @@ fn attempt_that_no_owner_has_seen_does_not_undo_a_delete() {
 fn late_retry_does_not_overwrite_a_newer_value() {
     for table in ["t", "latest"] {
         for bug in [None, Some(InjectedBug::OmitReceipts)] {
-            let (mut cluster, k) = (three_nodes(Durability::Os), table_address(table, "k"));
+            let (mut cluster, k) = (three_synced_nodes(Durability::Os), table_address(table, "k"));
             cluster.inject_bug(bug);
             // The value is large, so the pre-read gets the receipt in a header.
             let newer = "v2".repeat(1_000);
             isolate(&mut cluster, 2);
-            cluster.repeat(0, &overwrite(&k, 1, "v1")).unwrap_put();
-            cluster.put(0, &overwrite(&k, 2, &newer)).unwrap_put();
+            cluster.repeat(0, &overwrite_request(&k, 1, "v1")).unwrap_put();
+            cluster.put(0, &overwrite_request(&k, 2, &newer)).unwrap_put();
             clear_recent_writes(&mut cluster);
             heal_network(&mut cluster);
-            cluster.repeat(2, &overwrite(&k, 1, "v1")).unwrap_put();
+            cluster.repeat(2, &overwrite_request(&k, 1, "v1")).unwrap_put();
             assert_values(&mut cluster, &k, &[if bug.is_some() { "v1" } else { &newer }]);
         }
     }
@@ -126,13 +113,13 @@ fn late_retry_does_not_overwrite_a_newer_value() {
 /// The receipt's dot loses to the other attempt, which must not be dropped as a duplicate of a replaced write.
 #[test]
 fn lww_write_survives_when_its_first_attempt_has_the_higher_timestamp() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), table_address("latest", "k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), table_address("latest", "k"));
     let fast_clock = WallTime::from_millis(cluster.now.wall_time.as_millis() + 1_000);
     let put = sloppy_put(&k, WriteId::generate(fast_clock, 1).as_u128(), "v", &Bytes::new());
     isolate(&mut cluster, 2);
     let repeat = cluster.repeat(0, &put).unwrap_put();
     cluster.advance(Duration::from_millis(5));
-    cluster.put(2, &PutRequest { consistency: Consistency::sloppy(1), ..put }).unwrap_put();
+    cluster.put(2, &put.sloppy(1)).unwrap_put();
     heal_network(&mut cluster);
     run_exchanges(&mut cluster);
     assert!(cluster.stored_item(0, &k).has_replaced(repeat.dot));
@@ -141,14 +128,14 @@ fn lww_write_survives_when_its_first_attempt_has_the_higher_timestamp() {
 
 #[test]
 fn retried_patch_is_recognized_although_its_value_and_context_differ() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
     let patch = |value, context: &Bytes| {
         let mut request = sloppy_put(&k, 1, value, context);
         request.mode = WriteMode::Patch;
         request
     };
     let first = cluster.repeat(0, &patch("v1", &Bytes::new())).unwrap_put();
-    let newer = cluster.put(0, &overwrite(&k, 2, "v2")).unwrap_put();
+    let newer = cluster.put(0, &overwrite_request(&k, 2, "v2")).unwrap_put();
     clear_recent_writes(&mut cluster);
     assert_eq!(cluster.repeat(1, &patch("v2 and v1", &newer.token)).unwrap_put().dot, first.dot);
     assert_values(&mut cluster, &k, &["v2"]);
@@ -156,11 +143,11 @@ fn retried_patch_is_recognized_although_its_value_and_context_differ() {
 
 #[test]
 fn receipt_rejects_the_reuse_of_its_id_until_it_is_purged() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
-    cluster.repeat(0, &overwrite(&k, 1, "v1")).unwrap_put();
-    cluster.put(0, &overwrite(&k, 2, "v2")).unwrap_put();
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    cluster.repeat(0, &overwrite_request(&k, 1, "v1")).unwrap_put();
+    cluster.put(0, &overwrite_request(&k, 2, "v2")).unwrap_put();
     clear_recent_writes(&mut cluster);
-    assert_eq!(cluster.repeat(1, &overwrite(&k, 1, "other")).unwrap_failure().code, FailureCode::Conflict);
+    assert_eq!(cluster.repeat(1, &overwrite_request(&k, 1, "other")).unwrap_failure().code, FailureCode::Conflict);
     cluster.purge();
     assert!((0..3).all(|at| cluster.stored_item(at, &k).receipts().is_empty()));
     assert_values(&mut cluster, &k, &["v2"]);
@@ -170,7 +157,7 @@ fn receipt_rejects_the_reuse_of_its_id_until_it_is_purged() {
 #[test]
 fn recent_writes_log_recognizes_a_deleted_first_attempt_that_left_no_receipt() {
     for (at, bug) in [(0, None), (2, None), (2, Some(InjectedBug::OmitEarlierAttempts))] {
-        let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
         cluster.inject_bug(bug);
         let put = put_request(&k, 1, "v", &Bytes::new());
         isolate(&mut cluster, 2);
@@ -185,9 +172,10 @@ fn recent_writes_log_recognizes_a_deleted_first_attempt_that_left_no_receipt() {
 
 #[test]
 fn attempt_with_an_evicted_generated_id_fails_with_outcome_unknown() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
-    let generate =
-        |cluster: &TestCluster, value| overwrite(&k, WriteId::generate(cluster.now.wall_time, 7).as_u128(), value);
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let generate = |cluster: &TestCluster, value| {
+        overwrite_request(&k, WriteId::generate(cluster.now.wall_time, 7).as_u128(), value)
+    };
     let evicted = generate(&cluster, "evicted");
     cluster.repeat(0, &evicted).unwrap_put();
     for _ in 0..RECEIPTS_MAX {
@@ -198,16 +186,18 @@ fn attempt_with_an_evicted_generated_id_fails_with_outcome_unknown() {
     assert_eq!(cluster.put(1, &evicted).unwrap_failure().code, FailureCode::OutcomeUnknown);
     assert_eq!(cluster.repeat(1, &evicted).unwrap_failure().code, FailureCode::OutcomeUnknown);
     assert_values(&mut cluster, &k, &["newer"]);
-    cluster.repeat(1, &overwrite(&k, 1, "a caller's ID has no order")).unwrap_put();
+    cluster.repeat(1, &overwrite_request(&k, 1, "a caller's ID has no order")).unwrap_put();
 }
 
 #[test]
 fn evicted_id_from_a_fast_clock_does_not_lock_out_other_clients() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
     let ahead = WallTime::from_millis(cluster.now.wall_time.as_millis() + 240_000);
-    cluster.repeat(0, &overwrite(&k, WriteId::generate(ahead, 7).as_u128(), "fast")).unwrap_put();
+    cluster.repeat(0, &overwrite_request(&k, WriteId::generate(ahead, 7).as_u128(), "fast")).unwrap_put();
     for _ in 0..=RECEIPTS_MAX {
         cluster.advance(Duration::from_millis(1));
-        cluster.repeat(0, &overwrite(&k, WriteId::generate(cluster.now.wall_time, 7).as_u128(), "v")).unwrap_put();
+        cluster
+            .repeat(0, &overwrite_request(&k, WriteId::generate(cluster.now.wall_time, 7).as_u128(), "v"))
+            .unwrap_put();
     }
 }

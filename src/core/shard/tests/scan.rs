@@ -1,17 +1,9 @@
 //! Tests of scans. Through any node, and also during a move, a scan either lists every acknowledged item or fails.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::epoch::Verification;
-use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{DigestKey, Listing, ListingStep, ScanEntry, ScanOrder};
-use quorate_protocol::types::{Address, Durability};
-use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{Body, Failure, FailureCode, Kind, PutRequest, ScanRequest, WriteMode};
+use quorate_protocol::wire::Failure;
 
-use super::cluster::{Response, TestCluster, address, put_request, table_address};
-use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
+use super::*;
 
 fn list(cluster: &mut TestCluster, node: usize) -> Result<Vec<Address>, Failure> {
     Ok(entries(cluster, node)?.into_iter().map(|entry| entry.address).collect())
@@ -26,8 +18,7 @@ fn entries(cluster: &mut TestCluster, node: usize) -> Result<Vec<ScanEntry>, Fai
             ListingStep::Item(entry) => found.push(entry),
             ListingStep::Fetch(request) => {
                 let id = cluster.send_request(node, Kind::Scan, ScanRequest { limit: 2, ..request }.to_body().into());
-                cluster.deliver_all();
-                match cluster.wait_response(id) {
+                match cluster.finish(id) {
                     Response::Scan(page) => listing.add_page(page),
                     other => return Err(other.unwrap_failure()),
                 }
@@ -79,7 +70,7 @@ fn scan_during_move_uses_current_owners() {
 /// hide items.
 #[test]
 fn scan_fails_without_quorum_of_verified_owners() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     cluster.set_verification(2, Verification::Lost);
     cluster.drop_filter = Box::new(|packet| packet.to == 1 || packet.from == 1);
     for node in [0, 2] {
@@ -90,14 +81,10 @@ fn scan_fails_without_quorum_of_verified_owners() {
     }
 }
 
-fn isolate(cluster: &mut TestCluster, node: usize) {
-    cluster.drop_filter = Box::new(move |packet| packet.to == node || packet.from == node);
-}
-
 /// Every item is written, and two thirds are then deleted. Each of these requests misses one owner.
 #[test]
 fn i20_entries_combine_the_records_of_the_owners_across_pages() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let mut items: Vec<_> = (0..108).map(|at| table_address(["t", "tt"][at % 2], &format!("k{at}"))).collect();
     for (at, item) in items.iter().enumerate() {
         isolate(&mut cluster, at % 3);
@@ -142,7 +129,7 @@ fn i20_record_has_no_hash_until_it_is_fsynced() {
 
 #[test]
 fn i20_corruption_does_not_make_an_item_look_deleted() {
-    let (mut cluster, item) = (TestCluster::new(3, 3, Durability::Os), address("k"));
+    let (mut cluster, item) = (three_nodes(), address("k"));
     cluster.put(0, &put_request(&item, 1, "v", &Bytes::new())).unwrap_put();
     let record = cluster.stored_item(0, &item).to_record();
     for bit in 0..record.len() * 8 {
@@ -158,7 +145,7 @@ fn i20_corruption_does_not_make_an_item_look_deleted() {
 #[test]
 fn i20_owner_that_becomes_unverified_during_its_read_does_not_count() {
     for node in [0, 1] {
-        let mut cluster = TestCluster::new(3, 3, Durability::Os);
+        let mut cluster = three_nodes();
         isolate(&mut cluster, 2);
         cluster.nodes[node].disk.hold_scans = true;
         let ListingStep::Fetch(request) = Listing::new(&cluster.views[0].layout, None).take_next() else {
@@ -169,8 +156,7 @@ fn i20_owner_that_becomes_unverified_during_its_read_does_not_count() {
         cluster.set_verification(node, Verification::Lost);
         cluster.nodes[node].disk.hold_scans = false;
         cluster.run_turn(node);
-        cluster.deliver_all();
-        assert_eq!(cluster.wait_response(id).unwrap_failure().code, FailureCode::QuorumNotMet);
+        assert_eq!(cluster.finish(id).unwrap_failure().code, FailureCode::QuorumNotMet);
     }
 }
 
@@ -178,8 +164,7 @@ fn i20_owner_that_becomes_unverified_during_its_read_does_not_count() {
 fn is_empty(cluster: &mut TestCluster, node: usize, item: &Address) -> bool {
     let request = ScanRequest::for_empty_partitions(item.table().as_bytes().clone());
     let id = cluster.send_request(node, Kind::EmptyPartitions, request.to_body().into());
-    cluster.deliver_all();
-    let Response::EmptyPartitions(empty) = cluster.wait_response(id) else { panic!("the search has failed") };
+    let Response::EmptyPartitions(empty) = cluster.finish(id) else { panic!("the search has failed") };
     empty.contains(&ScanOrder::of(&cluster.views[0].layout).partition(item))
 }
 

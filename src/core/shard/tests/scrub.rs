@@ -1,17 +1,8 @@
 //! Tests of I14 (digests match records), and of the pacing of scrubs across restarts.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::DigestCodec;
-use quorate_protocol::types::{Address, Durability, PartitionId};
-use quorate_protocol::wire::Kind;
 
-use super::anti_entropy::{
-    assert_converged, drop_merges_to, heal_network, locate, put, run_exchanges, shard, three_nodes,
-};
-use super::cluster::{TestCluster, address};
+use super::*;
 
 /// Returns the partition and key of an item's row in the digest index.
 pub(super) fn locate_row(cluster: &TestCluster, address: &Address) -> (PartitionId, Bytes) {
@@ -26,7 +17,7 @@ fn scrub(cluster: &mut TestCluster, at: usize) {
 #[test]
 fn i14_scrub_restores_a_lost_record_or_index_row() {
     for lost in [0..1, 1..2, 0..2] {
-        let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
         put(&mut cluster, 0, &k, 1, "v");
         let rows = [locate(&cluster, &k), locate_row(&cluster, &k)];
         for row in &rows[lost.clone()] {
@@ -44,7 +35,7 @@ fn i14_scrub_restores_a_lost_record_or_index_row() {
 /// n2 lists an item that it cannot supply. Its exchange with n3, which lacks the item, must not count as a repair.
 #[test]
 fn i14_exchange_detects_an_index_row_without_a_record() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
     drop_merges_to(&mut cluster, 2);
     put(&mut cluster, 0, &k, 1, "v");
     cluster.crash(0);
@@ -60,7 +51,7 @@ fn i14_exchange_detects_an_index_row_without_a_record() {
 
 #[test]
 fn i14_exchange_fetches_a_record_whose_index_row_is_lost() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
     put(&mut cluster, 0, &k, 1, "v");
     drop_merges_to(&mut cluster, 2);
     put(&mut cluster, 0, &k, 2, "w");
@@ -75,7 +66,7 @@ fn i14_exchange_fetches_a_record_whose_index_row_is_lost() {
 
 #[test]
 fn i4_read_errors_under_a_readable_index_prevent_verification() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
     put(&mut cluster, 0, &k, 1, "v");
     cluster.crash(2);
     put(&mut cluster, 0, &k, 2, "w");
@@ -91,7 +82,7 @@ fn i4_read_errors_under_a_readable_index_prevent_verification() {
 
 #[test]
 fn scrub_keeps_the_index_row_of_a_concurrent_write() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
     put(&mut cluster, 0, &k, 1, "v");
     let row = locate_row(&cluster, &k);
     cluster.nodes[1].disk.items.remove(&row).unwrap();
@@ -121,8 +112,7 @@ fn scrub_finishes_within_a_day_of_frequent_crashes() {
     }
     for step in 0..24 * 12 {
         if step % 4 == 0 {
-            cluster.crash(0);
-            cluster.boot(0, false);
+            cluster.restart(0);
             (0..20).for_each(|_| cluster.advance(Duration::from_millis(10)));
         }
         cluster.advance(Duration::from_secs(300));

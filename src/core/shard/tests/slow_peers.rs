@@ -1,16 +1,8 @@
 //! Tests of tail latency and hedging under an open-loop load of 2,000 requests per second, in virtual time.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, Consistency, Durability, WriteId};
-use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{Body, GetRequest, Header, Kind, PutRequest, RangeRequest, UpdateRequest, WriteMode};
-
-use super::cluster::{Packet, Response, TestCluster, address, put_request, table_address, values};
-use crate::InjectedBug;
+use super::*;
 
 /// The interval between requests, and the normal one-way latency. All times in this file are in steps.
 const STEP: Duration = Duration::from_micros(500);
@@ -222,7 +214,7 @@ fn i37_put_does_not_wait_to_fetch_its_context_from_a_paused_node() {
     let cluster = &mut load.cluster;
     cluster.drop_filter = Box::new(|packet| packet.from == SLOW_NODE || packet.to == SLOW_NODE);
     let first = put_request(&item(0), WriteId::generate(cluster.now.wall_time, 1).as_u128(), "a", &Bytes::new());
-    cluster.put(SLOW_NODE, &PutRequest { consistency: Consistency::strict(1), ..first }).unwrap_put();
+    cluster.put(SLOW_NODE, &first.strict(1)).unwrap_put();
     let token = cluster.get(SLOW_NODE, &item(0), 1).unwrap_get().token;
     let second = put_request(&item(0), WriteId::generate(cluster.now.wall_time, 2).as_u128(), "b", &token);
     let id = cluster.send_put(0, &second);
@@ -284,7 +276,7 @@ fn overload_of_all_nodes_repeats_no_forwarded_write() {
 
 #[test]
 fn reads_do_not_wait_for_the_own_fsync_once_the_hedge_budget_is_empty() {
-    let mut cluster = super::anti_entropy::three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     cluster.nodes[0].hold_fsync = true;
     cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
     for _ in 0..200 {

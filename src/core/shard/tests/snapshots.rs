@@ -1,24 +1,16 @@
 //! Tests of I43 (a snapshot is one instant) and I44 (pins keep their data), and of the limits on holds and pins.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::types::{Address, CHUNKS_TABLE, Consistency, Durability, PartitionId};
-use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{
-    ClusterSnapshot, Failure, FailureCode, HoldRequest, HoldStep, Kind, PIN_LEASE, PinAction, PinAddress, PinnedRecord,
-    SnapshotClass, SnapshotRequest, decode_control, encode_control,
+    ClusterSnapshot, Failure, HoldRequest, HoldStep, PIN_LEASE, PinAction, PinAddress, PinnedRecord, SnapshotClass,
+    SnapshotRequest, decode_control, encode_control,
 };
 
-use super::anti_entropy::{locate, shard, three_nodes};
-use super::cluster::{Response, TestCluster, address, put_request, table_address};
-use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
-use crate::{DiskLevel, DiskSpace, HELD_BYTES_MAX};
+use super::*;
+use crate::HELD_BYTES_MAX;
 
 fn send(cluster: &mut TestCluster, request: &SnapshotRequest) -> Result<Bytes, Failure> {
     let id = cluster.send_request(0, Kind::Snapshot, encode_control(request).into());
-    cluster.deliver_all();
-    match cluster.wait_response(id) {
+    match cluster.finish(id) {
         Response::Snapshot(body) => Ok(body),
         other => Err(other.unwrap_failure()),
     }
@@ -50,7 +42,7 @@ fn hold(cluster: &mut TestCluster, attempt: u64) {
 
 #[test]
 fn i43_holding_shard_is_silent_until_it_gives_up() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     hold(&mut cluster, 1);
     let put = cluster.send_put(0, &put_request(&address("k"), 1, "v", &Bytes::new()));
     cluster.advance(Duration::from_millis(60));
@@ -63,7 +55,7 @@ fn i43_holding_shard_is_silent_until_it_gives_up() {
 
 #[test]
 fn holding_shard_defers_requests_once_its_outputs_are_large() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let value = "v".repeat(9_000);
     cluster.put(0, &put_request(&address("k"), 1, &value, &Bytes::new())).unwrap_put();
     hold(&mut cluster, 1);
@@ -76,7 +68,7 @@ fn holding_shard_defers_requests_once_its_outputs_are_large() {
 
 #[test]
 fn snapshot_needs_a_quorum_of_verified_holders_and_pauses_none_in_vain() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     cluster.crash(2);
     assert_eq!(take(&mut cluster, SnapshotClass::Admin).unwrap().absent, ["n3"]);
     cluster.drop_filter = Box::new(|packet| !matches!(packet.frame.kind(), Some(Kind::Hold | Kind::HoldReply)));
@@ -89,7 +81,7 @@ fn snapshot_needs_a_quorum_of_verified_holders_and_pauses_none_in_vain() {
 
 #[test]
 fn readers_get_two_pins_and_idle_pins_yield() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let first = take(&mut cluster, SnapshotClass::Reader).unwrap();
     take(&mut cluster, SnapshotClass::Reader).unwrap();
     assert!(take(&mut cluster, SnapshotClass::Reader).unwrap_err().message.contains("too many other backups"));
@@ -106,7 +98,7 @@ fn readers_get_two_pins_and_idle_pins_yield() {
 
 #[test]
 fn readers_cannot_use_up_the_pauses_of_administrators() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     for attempt in 0..100 {
         hold(&mut cluster, attempt);
         cluster.advance(Duration::from_millis(110));
@@ -119,7 +111,7 @@ fn readers_cannot_use_up_the_pauses_of_administrators() {
 
 #[test]
 fn i44_replaced_file_stays_until_its_pin_yields_to_a_filling_disk() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let chunk = table_address(CHUNKS_TABLE, "k");
     let old = "1".repeat(2_000);
     let token = cluster.put(0, &put_request(&chunk, 1, &old, &Bytes::new())).unwrap_put().token;
@@ -131,7 +123,7 @@ fn i44_replaced_file_stays_until_its_pin_yields_to_a_filling_disk() {
     assert_eq!(cluster.nodes[0].disk.files.files.len(), 2);
 
     let space = DiskSpace { free: 199, reserve: 100 };
-    cluster.nodes[0].shard.as_mut().unwrap().set_chunk_dir_level(DiskLevel::Normal, space);
+    cluster.shard_mut(0).set_chunk_dir_level(DiskLevel::Normal, space);
     cluster.advance(Duration::from_millis(1));
     assert_eq!(read(&mut cluster, pin, &chunk), Err(FailureCode::Conflict));
     assert_eq!(cluster.nodes[0].disk.files.files.len(), 1);
@@ -155,8 +147,7 @@ fn i44_moved_partition_stays_for_ten_minutes() {
                     .any(|status| status.is_pinned && status.partition == PartitionId::new(0))
             );
         }
-        cluster.advance(Duration::from_secs(1));
-        cluster.deliver_all();
+        cluster.step(Duration::from_secs(1));
         seconds += 1;
     }
     assert!(seconds >= 600, "{seconds}");
@@ -223,8 +214,7 @@ fn snapshot_is_taken_while_repairs_saturate_the_link() {
         let mut cluster = three_owners_of(nodes);
         cluster.hint_bytes_max = hint_bytes_max;
         for at in 0..usize::from(nodes) {
-            cluster.crash(at);
-            cluster.boot(at, false);
+            cluster.restart(at);
         }
         cluster.crash(2);
         fill(&mut cluster);
@@ -237,7 +227,7 @@ fn snapshot_is_taken_while_repairs_saturate_the_link() {
 
 #[test]
 fn attempt_that_fails_at_once_suspends_nothing() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     cluster.crash(1);
     cluster.crash(2);
     take(&mut cluster, SnapshotClass::Admin).unwrap_err();
@@ -247,17 +237,14 @@ fn attempt_that_fails_at_once_suspends_nothing() {
 /// Regression test: a backup read around an unreadable copy, which then stayed so until the next scrub.
 #[test]
 fn unreadable_copy_in_a_pin_gets_the_live_one_repaired() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let chunk = table_address(CHUNKS_TABLE, "k");
     cluster.put(0, &put_request(&chunk, 1, &"1".repeat(2_000), &Bytes::new())).unwrap_put();
     let (partition, key) = locate(&cluster, &chunk);
     let pin = PinAddress { partition, ..take(&mut cluster, SnapshotClass::Admin).unwrap().pins[0] };
     cluster.nodes[0].disk.files.files.clear();
     let files_later = |cluster: &mut TestCluster| {
-        for _ in 0..3 {
-            cluster.advance(Duration::from_secs(1));
-            cluster.deliver_all();
-        }
+        cluster.run_steps(3, Duration::from_secs(1));
         cluster.nodes[0].disk.files.files.len()
     };
     assert_eq!(files_later(&mut cluster), 0);

@@ -2,19 +2,10 @@
 
 #![expect(clippy::disallowed_types, reason = "histograms report floating-point values")]
 
-use std::time::Duration;
+use quorate_protocol::types::{Histogram, Scale};
 
-use bytes::Bytes;
-use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Durability, Histogram, Scale, WriteId};
-use quorate_protocol::wire::{Body as _, Kind, UpdateRequest};
-
-use super::cluster::{TestCluster, address, put_request, table_address};
+use super::*;
 use crate::{RequestStats, VerbStats};
-
-fn three_nodes() -> TestCluster {
-    TestCluster::new(3, 3, Durability::Os)
-}
 
 fn request_stats(cluster: &TestCluster) -> &RequestStats {
     cluster.nodes[0].shard.as_ref().unwrap().request_stats()
@@ -30,8 +21,7 @@ fn count_up_to<S: Scale>(histogram: &Histogram<S>, bound: f64) -> u64 {
 fn put_records_latency_and_round_trip_per_replica() {
     let mut cluster = three_nodes();
     let id = cluster.send_put(0, &put_request(&address("k"), 1, "v", &Bytes::new()));
-    cluster.advance(Duration::from_millis(5));
-    cluster.deliver_all();
+    cluster.step(Duration::from_millis(5));
     cluster.wait_response(id).unwrap_put();
     let puts = &request_stats(&cluster).puts;
     assert_eq!(puts.succeeded, 1);
@@ -50,8 +40,7 @@ fn get_records_latency_and_version_count() {
         cluster.put(0, &put_request(&k, id, value, &Bytes::new())).unwrap_put();
     }
     let id = cluster.send_get(0, &k, 2);
-    cluster.advance(Duration::from_millis(1));
-    cluster.deliver_all();
+    cluster.step(Duration::from_millis(1));
     assert_eq!(cluster.wait_response(id).unwrap_get().versions.len(), 2);
     cluster.get(0, &address("nothing"), 2).unwrap_get();
     let stats = request_stats(&cluster);
@@ -68,8 +57,7 @@ fn failed_request_is_counted_by_code_without_latency() {
     cluster.drop_filter = Box::new(|_| true);
     let put = cluster.send_put(0, &put_request(&address("k"), 1, "v", &Bytes::new()));
     let get = cluster.send_get(0, &address("k"), 2);
-    cluster.deliver_all();
-    cluster.wait_response(put);
+    cluster.finish(put);
     cluster.wait_response(get);
     let stats = request_stats(&cluster);
     for verb in [&stats.gets, &stats.puts] {
@@ -85,8 +73,7 @@ fn votes_record_their_quorums_and_the_round_trips_of_late_owners() {
     let write_id = WriteId::generate(cluster.now.wall_time, 1);
     let update = UpdateRequest::new(k.clone(), write_id, Condition::None, Change::add(1));
     let id = cluster.send_request(0, Kind::Update, update.to_body().into());
-    cluster.deliver_all();
-    cluster.wait_response(id);
+    cluster.finish(id);
     cluster.get(0, &k, 2).unwrap_get();
     let stats = request_stats(&cluster);
     assert_eq!([stats.puts.quorum_latency.count(), stats.gets.quorum_latency.count()], [2, 1]);

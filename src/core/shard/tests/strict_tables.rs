@@ -1,14 +1,6 @@
 //! Tests of tables whose settings make every request strict.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use quorate_protocol::types::Consistency;
-use quorate_protocol::wire::{FailureCode, PutRequest, WriteMode};
-
-use super::cluster::TestCluster;
-use super::hinted_handoff::{KeyFixture, five_nodes, sloppy_get, sloppy_put};
-use super::rebalance::apply_layout;
+use super::*;
 
 /// Makes all tables strict, and sets the default R and W.
 fn make_strict(cluster: &mut TestCluster, default_quorum: u8) {
@@ -43,7 +35,7 @@ fn strict_table_refuses_small_quorums_and_record_updates_without_a_read() {
     make_strict(&mut cluster, 3);
     let at = owners[0];
     let put = sloppy_put(&k, 1, "v", &Bytes::new());
-    let small = PutRequest { consistency: Consistency::strict(1), ..put.clone() };
+    let small = put.clone().strict(1);
     assert_eq!(cluster.put(at, &small).unwrap_failure().code, FailureCode::BadInput);
     assert_eq!(cluster.get(at, &k, 1).unwrap_failure().code, FailureCode::BadInput);
 

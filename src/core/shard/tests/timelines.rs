@@ -1,18 +1,10 @@
 //! Tests of timelines: every kind of request shows the component that it has waited for.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::timeline::{Component, OwnTimes};
-use quorate_protocol::types::{Consistency, Durability, Instant, PartitionId, WriteId};
-use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{
-    Body as _, Frame, GetRequest, Header, Kind, RangeRequest, ScanRequest, Step, UpdateRequest,
-};
+use quorate_protocol::types::Instant;
+use quorate_protocol::wire::Step;
 
-use super::cluster::{TestCluster, address, put_request, table_address};
-use crate::{Source, SourceId};
+use super::*;
 
 const DELAY: Duration = Duration::from_millis(40);
 const REPLICAS: [Component; 2] = [(Step::Replica, Some(PeerIndex::new(1))), (Step::Replica, Some(PeerIndex::new(2)))];
@@ -62,7 +54,7 @@ fn causes_after_delay(cluster: &mut TestCluster, source: Source) -> Vec<Componen
 #[test]
 fn silent_peers_are_the_cause_for_every_kind_of_request() {
     for index in 0..6 {
-        let mut cluster = TestCluster::new(3, 3, Durability::Os);
+        let mut cluster = three_nodes();
         let request = requests(&cluster)[index].clone();
         let now = cluster.now.instant;
         let source = send(&mut cluster, 0, now, request);
@@ -74,7 +66,7 @@ fn silent_peers_are_the_cause_for_every_kind_of_request() {
 #[test]
 fn slow_local_read_is_the_cause_of_a_write() {
     for index in [2, 3] {
-        let mut cluster = TestCluster::new(3, 3, Durability::Os);
+        let mut cluster = three_nodes();
         cluster.nodes[0].disk.slow = true;
         let request = requests(&cluster)[index].clone();
         let now = cluster.now.instant;
@@ -97,7 +89,7 @@ fn slow_fsync_is_the_cause_of_a_write_that_needs_it() {
 
 #[test]
 fn queues_of_the_item_and_of_the_shard_are_causes() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     let earlier = cluster.now.instant;
     cluster.advance(DELAY * 3);
     let now = cluster.now.instant;

@@ -1,27 +1,17 @@
 //! Tests of touches, which change only the expiry of an item (see `requests::touch`).
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::types::{Address, CHUNKS_TABLE, Consistency, Durability, Expiry, WriteId};
-use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{
-    Body as _, FailureCode, GetReply, GetRequest, Kind, LogStart, LoggedState, PutRequest, WriteMode,
-};
+use quorate_protocol::wire::GetReply;
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use super::anti_entropy::{drop_merges_to, heal_network, run_exchanges, three_nodes};
-use super::cluster::{Response, TestCluster, address, put_request, table_address, values};
 use super::feed::states_of;
-use super::known_bugs::shift_clocks;
-use super::purge::{assert_values, is_stored, isolate, restart, run_until_packet};
-use crate::InjectedBug;
+use super::purge::is_stored;
+use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn put(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
-    PutRequest { consistency: Consistency::strict(3), ..put_request(address, id, value, token) }
+    put_request(address, id, value, token).strict(3)
 }
 
 fn delete(address: &Address, id: u128, token: &Bytes) -> PutRequest {
@@ -46,7 +36,7 @@ fn read(cluster: &mut TestCluster, address: &Address) -> GetReply {
 
 #[test]
 fn touch_without_an_expiry_is_rejected() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
     let request = PutRequest { expires_at: Expiry::NEVER, ..touch(&k, 2, MINUTE) };
@@ -55,7 +45,7 @@ fn touch_without_an_expiry_is_rejected() {
 
 #[test]
 fn touch_keeps_all_siblings_and_their_write_times() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     for (id, value) in [(1, "a"), (2, "a"), (3, "b")] {
         cluster.put(0, &put(&k, id, value, &Bytes::new())).unwrap_put();
@@ -76,7 +66,7 @@ fn touch_keeps_all_siblings_and_their_write_times() {
 
 #[test]
 fn context_from_before_touches_still_replaces_the_value() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     for (key, expected) in [("put", &["new"][..]), ("delete", &[])] {
         let k = address(key);
         cluster.put(0, &put(&k, 1, "old", &Bytes::new())).unwrap_put();
@@ -92,7 +82,7 @@ fn context_from_before_touches_still_replaces_the_value() {
 
 #[test]
 fn concurrent_touches_leave_one_value() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
     let sent = [(0, 2), (1, 3), (2, 4)].map(|(at, id)| cluster.send_put(at, &touch(&k, id, MINUTE)));
@@ -104,7 +94,7 @@ fn concurrent_touches_leave_one_value() {
 
 #[test]
 fn read_after_concurrent_touches_has_the_latest_expiry() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let after = |minutes: u32| Expiry::relative(minutes * MINUTE).unwrap();
     for (longest, expiry) in (0..3).flat_map(|at| [(at, after(2)), (at, Expiry::EXPLICIT_NEVER)]) {
         let k = address(&format!("{longest} {expiry:?}"));
@@ -125,11 +115,11 @@ fn read_after_concurrent_touches_has_the_latest_expiry() {
 
 #[test]
 fn coordinator_that_missed_a_delete_does_not_bring_the_value_back() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
     isolate(&mut cluster, 2);
-    cluster.put(0, &PutRequest { consistency: Consistency::strict(2), ..delete(&k, 2, &Bytes::new()) }).unwrap_put();
+    cluster.put(0, &delete(&k, 2, &Bytes::new()).strict(2)).unwrap_put();
     heal_network(&mut cluster);
     assert_eq!(cluster.put(2, &touch(&k, 3, MINUTE)).unwrap_failure().code, FailureCode::Conflict);
     assert!(read(&mut cluster, &k).versions.is_empty());
@@ -137,7 +127,7 @@ fn coordinator_that_missed_a_delete_does_not_bring_the_value_back() {
 
 #[test]
 fn late_attempt_does_not_undo_a_later_touch() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.repeat(0, &touch(&k, 2, MINUTE)).unwrap_put();
@@ -148,14 +138,14 @@ fn late_attempt_does_not_undo_a_later_touch() {
 
 #[test]
 fn malformed_touch_is_rejected() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
-    let sloppy = PutRequest { consistency: Consistency::sloppy(2), ..touch(&k, 1, MINUTE) };
+    let sloppy = touch(&k, 1, MINUTE).sloppy(2);
     assert_eq!(cluster.put(0, &sloppy).unwrap_failure().code, FailureCode::BadInput);
 }
 
 fn with_majority(request: PutRequest) -> PutRequest {
-    PutRequest { consistency: Consistency::strict(2), ..request }
+    request.strict(2)
 }
 
 /// The coordinator of each write stalls after it has stored its own copy, until a touch is complete.
@@ -163,7 +153,7 @@ fn with_majority(request: PutRequest) -> PutRequest {
 fn i8_touch_undoes_no_concurrent_write() {
     let modes = [WriteMode::DeleteCurrent, WriteMode::Delete, WriteMode::Replace, WriteMode::Patch];
     for (mode, bug) in modes.into_iter().flat_map(|mode| [(mode, None), (mode, Some(InjectedBug::TouchMintsDot))]) {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         cluster.inject_bug(bug);
         let k = address("k");
         let token = cluster.put(0, &put(&k, 1, "old", &Bytes::new())).unwrap_put().token;
@@ -187,7 +177,7 @@ fn i8_touch_undoes_no_concurrent_write() {
 fn owner_that_missed_a_touch_gets_the_dropped_value_back() {
     let cases = [("t", 1), ("t", 5_000), ("latest", 5_000), (CHUNKS_TABLE, 5_000)];
     for ((table, bytes), reader) in cases.into_iter().flat_map(|case| [None, Some(0), Some(2)].map(|at| (case, at))) {
-        let mut cluster = three_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os);
         let k = table_address(table, "k");
         let value = "v".repeat(bytes);
         let expires_at = Expiry::relative(MINUTE).unwrap();
@@ -217,14 +207,14 @@ fn owner_that_missed_a_touch_gets_the_dropped_value_back() {
 
 #[test]
 fn value_that_was_shortened_without_an_owner_stays_gone_after_the_purge() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(2);
     cluster.put(0, &with_majority(touch(&k, 2, MINUTE))).unwrap_put();
     cluster.jump_time(10 * MINUTE);
     assert!(!cluster.try_purge());
-    restart(&mut cluster, 2);
+    cluster.restart(2);
     cluster.purge();
     run_exchanges(&mut cluster);
     assert!((0..3).all(|at| !is_stored(&cluster, at, &k)));
@@ -232,7 +222,7 @@ fn value_that_was_shortened_without_an_owner_stays_gone_after_the_purge() {
 
 #[test]
 fn slow_clock_neither_touches_nor_sets_an_expiry_before_the_cut() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let [expired, permanent] = ["expired", "permanent"].map(address);
     let expires_at = Expiry::relative(MINUTE).unwrap();
     let start = cluster.now.wall_time;
@@ -251,7 +241,7 @@ fn slow_clock_neither_touches_nor_sets_an_expiry_before_the_cut() {
 /// A watch reads once for each such entry, so its last read follows the quorum even if its first one does not.
 #[test]
 fn i33_each_owner_logs_the_key_alone_when_a_touch_reaches_it() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let logged = |cluster: &mut TestCluster| {
         [0, 1, 2].map(|at| states_of(cluster, at, "t", LogStart::Beginning).contains(&LoggedState::Unknown))
@@ -296,7 +286,7 @@ impl ShuffledCluster {
 
     fn send(&mut self, request: PutRequest) -> u64 {
         let at = self.below(3);
-        self.cluster.send_put(at, &PutRequest { consistency: Consistency::strict(2), ..request })
+        self.cluster.send_put(at, &request.strict(2))
     }
 
     fn wait(&mut self, id: u64) -> Response {
@@ -356,7 +346,7 @@ impl ShuffledCluster {
 #[test]
 fn touches_among_random_writes_lose_nothing_and_converge() {
     let mut shuffled =
-        ShuffledCluster { cluster: three_nodes(Durability::Os), rng: Xoshiro256PlusPlus::seed_from_u64(1) };
+        ShuffledCluster { cluster: three_synced_nodes(Durability::Os), rng: Xoshiro256PlusPlus::seed_from_u64(1) };
     let mut expected = Vec::new();
     for number in 0..40 {
         let key = number.to_string();

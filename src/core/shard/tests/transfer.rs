@@ -1,26 +1,15 @@
 //! Tests that a new disk is restored by partition transfer even if pages are delayed or lost. Repairing it item by item
 //! would take hours.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::types::{Address, Durability};
-use quorate_protocol::wire::Kind;
-
-use super::cluster::{Packet, TestCluster, TestDisk, address, put_request};
-use crate::Shard;
+use super::*;
 
 /// The number of test items. They share one key and fill nine transfer pages.
 const ITEMS: u64 = 240;
 
-fn shard(cluster: &TestCluster, at: usize) -> &Shard {
-    cluster.nodes[at].shard.as_ref().unwrap()
-}
-
 /// Restarts node 2 with an empty disk and delays the nth non-empty transfer page by `delay(n)` tenths of a second.
 /// Returns the numbers of items restored by partition transfer and by anti-entropy.
 fn restore(delay: impl Fn(u32) -> u32) -> (u64, u64) {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     for sort in 0..ITEMS {
         let item = Address::new("items".into(), "k".into(), format!("{sort:03}").into()).unwrap();
         cluster.put(0, &put_request(&item, 1 + u128::from(sort), &"v".repeat(9_000), &Bytes::new())).unwrap_put();
@@ -76,9 +65,6 @@ fn transfer_from_unreachable_owner_does_not_block_other_partitions() {
     assert!(shared > 0);
     cluster.crash(1);
     cluster.swap_disk(2, TestDisk::bootstrapped(&cluster.views[2]));
-    for _ in 0..100 {
-        cluster.advance(Duration::from_millis(100));
-        cluster.deliver_all();
-    }
+    cluster.run_steps(100, Duration::from_millis(100));
     assert_eq!(shard(&cluster, 2).counters().transfer_received_items, shared);
 }

@@ -1,19 +1,9 @@
 //! Tests of values with a TTL: their visibility to reads, their conversion to tombstones, and their purge.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::membership::ClockSkew;
-use quorate_protocol::types::limits::{HLC_AHEAD_MAX, TTL_MAX};
-use quorate_protocol::types::{Address, Consistency, Durability, Expiry};
+use quorate_protocol::types::limits::TTL_MAX;
 use quorate_protocol::version::CausalContext;
-use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
 
-use super::anti_entropy::{assert_converged, heal_network, locate, put, run_exchanges, three_nodes};
-use super::cluster::{Packet, TestCluster, address, put_request, table_address, values};
-use super::known_bugs::shift_clocks;
-use super::purge::{counters, delete, find_packet, ranked_owners};
-use crate::{DiskLevel, DiskSpace};
+use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -39,7 +29,7 @@ fn expired_count(cluster: &TestCluster) -> u64 {
 /// concurrent write.
 #[test]
 fn read_after_expiry_returns_context_but_no_value() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("session");
     let put = put_with_ttl(&cluster, &k, 1, "alice", MINUTE);
     assert_eq!(cluster.put(0, &put).unwrap_put().versions, 1);
@@ -56,7 +46,7 @@ fn read_after_expiry_returns_context_but_no_value() {
 
 #[test]
 fn expired_value_becomes_a_tombstone_and_is_purged() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = address("k");
     let put = put_with_ttl(&cluster, &k, 1, "v", MINUTE);
     let dot = cluster.put(0, &put).unwrap_put().dot;
@@ -76,7 +66,7 @@ fn expired_value_becomes_a_tombstone_and_is_purged() {
 
 #[test]
 fn siblings_expire_independently() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     for (id, value, ttl) in [(1, "short", MINUTE), (2, "long", 20 * MINUTE)] {
         let put = put_with_ttl(&cluster, &k, id, value, ttl);
@@ -97,7 +87,7 @@ fn siblings_expire_independently() {
 
 #[test]
 fn put_without_ttl_does_not_inherit_previous_expiry() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let put = put_with_ttl(&cluster, &k, 1, "short", MINUTE);
     let token = cluster.put(0, &put).unwrap_put().token;
@@ -110,7 +100,7 @@ fn put_without_ttl_does_not_inherit_previous_expiry() {
 /// attempt.
 #[test]
 fn retry_does_not_extend_expiry() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let first = put_with_ttl(&cluster, &k, 1, "v", MINUTE);
     let dot = cluster.put(0, &first).unwrap_put().dot;
@@ -122,17 +112,15 @@ fn retry_does_not_extend_expiry() {
 
 #[test]
 fn late_frames_for_expired_and_purged_item_are_rejected() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let old = cluster.send_put(0, &put_request(&k, 1, "without end", &Bytes::new()));
     let late = find_packet(&cluster, Kind::Merge, 2);
-    cluster.deliver_all();
-    let token = cluster.wait_response(old).unwrap_put().token;
+    let token = cluster.finish(old).unwrap_put().token;
     let put = PutRequest { token, ..put_with_ttl(&cluster, &k, 2, "with one", MINUTE) };
     let written = cluster.send_put(0, &put);
     let later = find_packet(&cluster, Kind::Merge, 2);
-    cluster.deliver_all();
-    cluster.wait_response(written).unwrap_put();
+    cluster.finish(written).unwrap_put();
     cluster.jump_time(MINUTE + HLC_AHEAD_MAX + Duration::from_secs(1));
     cluster.purge();
     let location = locate(&cluster, &k);
@@ -149,7 +137,7 @@ fn late_frames_for_expired_and_purged_item_are_rejected() {
 /// as its timestamp, it would win over the newer write.
 #[test]
 fn expiry_of_stale_lww_value_does_not_delete_newer_write() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = table_address("latest", "k");
     let put = put_with_ttl(&cluster, &k, 1, "short", MINUTE);
     cluster.put(0, &put).unwrap_put();
@@ -174,11 +162,11 @@ fn expiry_of_stale_lww_value_does_not_delete_newer_write() {
 
 #[test]
 fn values_keep_their_bytes_until_other_members_confirm_the_clock() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     cluster.put(0, &put_with_ttl(&cluster, &address("k"), 1, "v", 60 * MINUTE)).unwrap_put();
     // Two nodes have samples that contradict their clocks, and one has no samples.
     shift_clocks(&mut cluster, 365 * 24 * 60);
-    cluster.nodes[0].shard.as_mut().unwrap().set_clock_bounds(ClockSkew::default().bounds());
+    cluster.shard_mut(0).set_clock_bounds(ClockSkew::default().bounds());
     cluster.jump_time(MINUTE);
     assert_eq!(expired_count(&cluster), 0);
     cluster.sample_clocks(0);
@@ -189,10 +177,10 @@ fn values_keep_their_bytes_until_other_members_confirm_the_clock() {
 /// Otherwise one absent member would fill every disk, and a full disk would block the horizon forever.
 #[test]
 fn expired_bytes_are_dropped_while_the_horizon_is_stuck_and_disks_are_full() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
     cluster.put(0, &put_with_ttl(&cluster, &k, 1, &"v".repeat(5_000), MINUTE)).unwrap_put();
     cluster.crash(2);
-    cluster.nodes[0].shard.as_mut().unwrap().set_disk_level(DiskLevel::Emergency, DiskSpace::default());
+    cluster.shard_mut(0).set_disk_level(DiskLevel::Emergency, DiskSpace::default());
     cluster.jump_time(MINUTE + HLC_AHEAD_MAX);
     assert!(!cluster.try_purge());
     let item = cluster.stored_item(0, &k);
@@ -205,7 +193,7 @@ fn expired_bytes_are_dropped_while_the_horizon_is_stuck_and_disks_are_full() {
 /// The cut never falls, so the horizon stays ahead of the corrected clocks and of the value's expiry time.
 #[test]
 fn horizon_in_the_future_purges_tombstones_but_no_live_value() {
-    let (mut cluster, live, deleted) = (three_nodes(Durability::Os), address("live"), address("deleted"));
+    let (mut cluster, live, deleted) = (three_synced_nodes(Durability::Os), address("live"), address("deleted"));
     cluster.put(0, &put_with_ttl(&cluster, &live, 1, "v", 60 * MINUTE)).unwrap_put();
     shift_clocks(&mut cluster, 5_000_000);
     assert!(cluster.next_epoch());
@@ -223,13 +211,12 @@ fn horizon_in_the_future_purges_tombstones_but_no_live_value() {
 /// The expiry index is on disk.
 #[test]
 fn values_expire_after_restart() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let put = put_with_ttl(&cluster, &k, 1, "v", 60 * MINUTE);
     cluster.put(0, &put).unwrap_put();
     for at in 0..3 {
-        cluster.crash(at);
-        cluster.boot(at, false);
+        cluster.restart(at);
     }
     run_exchanges(&mut cluster);
     let end = put.expires_at.as_millis() - cluster.now.wall_time.as_millis();
@@ -239,7 +226,7 @@ fn values_expire_after_restart() {
 
 #[test]
 fn expiry_in_past_or_beyond_limit_is_rejected() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     let at = |millis: u64| PutRequest {
         expires_at: Expiry::from_millis(millis).unwrap(),
@@ -256,7 +243,7 @@ fn expiry_in_past_or_beyond_limit_is_rejected() {
 
 #[test]
 fn expired_value_is_reported_for_compaction_while_a_node_is_down() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let put = put_with_ttl(&cluster, &address("k"), 1, &"v".repeat(10_000), MINUTE);
     cluster.put(0, &put).unwrap_put();
     assert_eq!(cluster.nodes[0].disk.replaced_bytes, 0);

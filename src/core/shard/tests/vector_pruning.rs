@@ -1,14 +1,9 @@
 //! Tests of I13 (pruning needs proof).
 
-use bytes::Bytes;
 use quorate_protocol::types::limits::VECTOR_ENTRIES_KEPT;
-use quorate_protocol::types::{Address, Consistency, Durability, WriteId};
-use quorate_protocol::wire::{Kind, PutRequest};
 
-use super::anti_entropy::{assert_converged, heal_network, put, run_exchanges, three_nodes};
-use super::cluster::{Packet, TestCluster, address, put_request, values};
-use super::purge::{assert_values, counters, delete_request, find_packet, lose_record, restart};
-use crate::InjectedBug;
+use super::purge::lose_record;
+use super::*;
 
 /// Overwrites an item `processes` times, restarting the coordinator before each write so that it uses a new actor.
 /// Returns the first write's merge request to node 2.
@@ -16,20 +11,18 @@ fn written_by(cluster: &mut TestCluster, k: &Address, processes: usize) -> Packe
     let mut first = None;
     for id in 0..processes {
         let at = id % 2;
-        cluster.crash(at);
-        cluster.boot(at, false);
+        cluster.restart(at);
         let token = cluster.get(at, k, 2).unwrap_get().token;
         let request_id = cluster.send_put(at, &put_request(k, id as u128 + 1, &format!("v{id}"), &token));
         first.get_or_insert_with(|| find_packet(cluster, Kind::Merge, 2));
-        cluster.deliver_all();
-        cluster.wait_response(request_id).unwrap_put();
+        cluster.finish(request_id).unwrap_put();
     }
     first.expect("at least one write is required")
 }
 
 #[test]
 fn entries_below_the_horizon_are_pruned_by_all_owners() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = address("k");
     let processes = VECTOR_ENTRIES_KEPT + 4;
     let late = written_by(&mut cluster, &k, processes);
@@ -60,18 +53,16 @@ fn entries_below_the_horizon_are_pruned_by_all_owners() {
 /// survive the pruning of the entry and must still be replaceable.
 #[test]
 fn i13_sibling_below_pruned_entry_stays_until_replaced() {
-    let mut cluster = three_nodes(Durability::Sync);
+    let mut cluster = three_synced_nodes(Durability::Sync);
     let k = address("k");
     let request_id = cluster.send_put(0, &put_request(&k, 1_001, "spared", &Bytes::new()));
     let mut late = vec![find_packet(&cluster, Kind::Merge, 2)];
-    cluster.deliver_all();
-    let spared = cluster.wait_response(request_id).unwrap_put().dot;
+    let spared = cluster.finish(request_id).unwrap_put().dot;
     let mut token = Bytes::new();
     // Each write's context contains only the previous write.
     for id in 0..VECTOR_ENTRIES_KEPT + 4 {
         if id > 0 {
-            cluster.crash(id % 2);
-            cluster.boot(id % 2, false);
+            cluster.restart(id % 2);
         }
         let request_id = cluster.send_put(id % 2, &put_request(&k, id as u128 + 1, &format!("v{id}"), &token));
         late.push(find_packet(&cluster, Kind::Merge, 2));
@@ -98,15 +89,13 @@ fn i13_sibling_below_pruned_entry_stays_until_replaced() {
         cluster.deliver(packet);
     }
     run_exchanges(&mut cluster);
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["last"]);
-    }
+    assert_all_read(&mut cluster, &k, 3, &["last"]);
     assert_converged(&cluster, &[k]);
 }
 
 #[test]
 fn i13_context_from_before_pruning_still_replaces_its_versions() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     written_by(&mut cluster, &k, VECTOR_ENTRIES_KEPT + 4);
     let token = cluster.get(0, &k, 2).unwrap_get().token;
@@ -122,7 +111,7 @@ fn i13_context_from_before_pruning_still_replaces_its_versions() {
 
 #[test]
 fn i13_nothing_is_pruned_while_an_owner_is_down() {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     let k = address("k");
     written_by(&mut cluster, &k, VECTOR_ENTRIES_KEPT + 4);
     let before = cluster.stored_item(0, &k);
@@ -138,12 +127,12 @@ fn i13_nothing_is_pruned_while_an_owner_is_down() {
 /// The key is written in every epoch, so it is never idle for as long as the horizon lags.
 #[test]
 fn vector_of_a_busy_key_stays_bounded_across_restarts() {
-    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
     let mut token = Bytes::new();
     for round in 0..3 {
         for step in 0..30 {
             if step < 10 {
-                restart(&mut cluster, 0);
+                cluster.restart(0);
             } else {
                 assert!(cluster.next_epoch());
             }
@@ -158,9 +147,9 @@ fn vector_of_a_busy_key_stays_bounded_across_restarts() {
 #[test]
 fn delete_of_old_values_survives_pruning_on_a_coordinator_that_lacks_them() {
     for bug in [None, Some(InjectedBug::KeepContextStamps)] {
-        let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
         for id in 0..=VECTOR_ENTRIES_KEPT {
-            restart(&mut cluster, 0);
+            cluster.restart(0);
             put(&mut cluster, 0, &k, id as u128, "old");
         }
         cluster.purge();
@@ -169,9 +158,7 @@ fn delete_of_old_values_survives_pruning_on_a_coordinator_that_lacks_them() {
         cluster.inject_bug(bug);
         cluster.drop_filter = Box::new(|_| true);
         let id = WriteId::generate(cluster.now.wall_time, 1).as_u128();
-        cluster
-            .put(0, &PutRequest { consistency: Consistency::strict(1), ..delete_request(&k, id, &token) })
-            .unwrap_put();
+        cluster.put(0, &delete_request(&k, id, &token).strict(1)).unwrap_put();
         heal_network(&mut cluster);
         run_exchanges(&mut cluster);
         assert_eq!(cluster.get(1, &k, 3).unwrap_get().versions.is_empty(), bug.is_none());

@@ -1,15 +1,9 @@
 //! Writes and reads while the storage's compactions are behind.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::types::Durability;
-use quorate_protocol::wire::FailureCode;
-
-use super::cluster::{Response, TestCluster, address, put_request, values};
+use super::*;
 
 fn set_limit(cluster: &mut TestCluster, node: usize, limit: Option<u64>) {
-    cluster.nodes[node].shard.as_mut().unwrap().set_write_limit(limit);
+    cluster.shard_mut(node).set_write_limit(limit);
 }
 
 #[test]
@@ -38,7 +32,7 @@ fn writes_start_at_the_limit_or_are_shed_while_reads_go_on() {
 
 #[test]
 fn i23_stalled_owner_forwards_writes_and_stores_them_later() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut cluster = three_nodes();
     cluster.budget_ms = 2_000;
     let item = address("k");
     set_limit(&mut cluster, 0, Some(0));

@@ -1,15 +1,8 @@
 //! Tests that every owner logs what it acknowledges, and what else a read could show.
 
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Expiry, OBJECT_GC_TABLE};
-use quorate_protocol::wire::{FailureCode, PutRequest};
+use quorate_protocol::types::OBJECT_GC_TABLE;
 
 use super::*;
-use crate::InjectedBug;
-use crate::tests::anti_entropy::{self, corrupt_record, run_exchanges};
-use crate::tests::cluster::{TestDisk, table_address};
-use crate::tests::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
-use crate::tests::purge::{counters, delete};
 
 #[test]
 fn every_owner_logs_a_put_and_a_delete_but_not_the_purge() {
@@ -81,8 +74,8 @@ fn hint_delivered_an_hour_late_appears() {
 
 #[test]
 fn item_fetched_by_anti_entropy_is_logged() {
-    let mut cluster = anti_entropy::three_nodes(Durability::Os);
-    anti_entropy::drop_merges_to(&mut cluster, 2);
+    let mut cluster = three_synced_nodes(Durability::Os);
+    drop_merges_to(&mut cluster, 2);
     let dot = put(&mut cluster, 0, &address("k"), 1, "v");
     assert_eq!(states(&mut cluster, 2, LogStart::Beginning), []);
     run_exchanges(&mut cluster);

@@ -1,16 +1,10 @@
 //! Tests of the positions in a feed log: across restarts, after trimming, and after data loss.
 
-use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::replica::{FeedRow, FeedRowHeader, FeedRowId};
-use quorate_protocol::types::WallTime;
-use quorate_protocol::wire::{Frame, Header, LogTime};
+use quorate_protocol::wire::LogTime;
 
 use super::*;
-use crate::tests::anti_entropy::shard;
-use crate::tests::cluster::TestDisk;
-use crate::tests::purge::counters;
-use crate::{DiskLevel, DiskSpace, Source, SourceId};
 
 fn status(cluster: &mut TestCluster, position: LogPosition) -> LogStatus {
     poll(cluster, 0, LogStart::After(position)).status
@@ -71,7 +65,7 @@ fn position_that_a_rolled_back_disk_has_reused_is_lost() {
     let backup = cluster.nodes[0].disk.clone();
     let old = fill(&mut cluster, 0..2);
     cluster.nodes[0].disk = backup;
-    restart(&mut cluster, 0);
+    cluster.restart(0);
     let new = fill(&mut cluster, 0..1)[0];
     assert_eq!(new.sequence, old[0].sequence);
     assert_eq!(
@@ -86,7 +80,7 @@ fn missing_or_corrupt_row_is_never_skipped() {
     for is_missing in [true, false] {
         let mut cluster = one_node();
         let positions = fill(&mut cluster, 0..6);
-        restart(&mut cluster, 0);
+        cluster.restart(0);
         let id = FeedRowId { shard: 0, sequence: positions[2].sequence };
         let rows = &mut cluster.nodes[0].disk.feed;
         let row = rows.remove(&id).unwrap();
@@ -118,29 +112,29 @@ fn log_that_may_be_incomplete_is_reset() {
         }),
         ("accepted loss", |cluster| {
             cluster.accept_loss = true;
-            restart(cluster, 0);
+            cluster.restart(0);
             cluster.accept_loss = false;
         }),
         ("turned off", |cluster| {
             let bytes_max = std::mem::take(&mut cluster.feed.bytes_max);
-            restart(cluster, 0);
+            cluster.restart(0);
             fill(cluster, 9..10);
             assert_eq!(poll(cluster, 0, LogStart::Beginning).status, LogStatus::Off);
             assert!(cluster.nodes[0].disk.feed.is_empty());
             cluster.feed.bytes_max = bytes_max;
-            restart(cluster, 0);
+            cluster.restart(0);
         }),
         ("other shard count", |cluster| {
             change_shard_count(cluster);
-            restart(cluster, 0);
+            cluster.restart(0);
         }),
         ("log of a former shard", |cluster| {
             cluster.nodes[0].disk.feed.insert(FeedRowId { shard: 3, sequence: 0 }, Bytes::new());
-            restart(cluster, 0);
+            cluster.restart(0);
         }),
         ("corrupt newest row", |cluster| {
             cluster.nodes[0].disk.feed.last_entry().unwrap().get_mut().truncate(40);
-            restart(cluster, 0);
+            cluster.restart(0);
         }),
     ];
     for (cause, lose) in causes {
@@ -150,7 +144,7 @@ fn log_that_may_be_incomplete_is_reset() {
         cluster.run_turn(0);
         assert_eq!(cluster.nodes[0].disk.feed.len(), 1, "{cause}");
         // The reset outlasts the verdict.
-        restart(&mut cluster, 0);
+        cluster.restart(0);
         for start in positions.into_iter().map(LogStart::After).chain([LogStart::Beginning]) {
             let reply = poll(&mut cluster, 0, start);
             assert_eq!(
@@ -165,8 +159,7 @@ fn log_that_may_be_incomplete_is_reset() {
 #[test]
 fn node_stays_unverified_until_its_reset_is_durable() {
     let mut cluster = TestCluster::new(2, 1, Durability::Sync);
-    crate::tests::rebalance::change_layout(&mut cluster, &[1]);
-    crate::tests::rebalance::finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[1]);
     assert_eq!(shard(&cluster, 0).local_partition_count(), 0);
     let parked = park(&mut cluster, 0, "");
     cluster.nodes[0].hold_fsync = true;
@@ -214,12 +207,12 @@ fn position_stays_valid_until_the_next_row_exceeds_the_retention() {
         cluster.jump_time(20 * HOUR);
         positions.extend(fill(&mut cluster, 3..5));
         if restarts {
-            restart(&mut cluster, 0);
+            cluster.restart(0);
         }
         cluster.jump_time(23 * HOUR);
         assert_eq!(status(&mut cluster, positions[2]), LogStatus::Open);
         let trim_at = cluster.now.instant.after(HOUR);
-        assert!(cluster.nodes[0].shard.as_mut().unwrap().next_deadline().is_some_and(|at| at <= trim_at));
+        assert!(cluster.shard_mut(0).next_deadline().is_some_and(|at| at <= trim_at));
         cluster.jump_time(1_000 * HOUR);
         assert_eq!(cluster.nodes[0].disk.feed.len(), 1, "an idle log shrinks to its newest row");
         assert_eq!([3, 4].map(|at| status(&mut cluster, positions[at])), [LogStatus::Lost, LogStatus::Open]);
@@ -233,12 +226,12 @@ fn full_log_loses_only_its_oldest_rows() {
     const BYTES_MAX: u64 = 128 * 1024;
     let mut cluster = one_node();
     cluster.feed.bytes_max = BYTES_MAX;
-    restart(&mut cluster, 0);
+    cluster.restart(0);
     let parked = park(&mut cluster, 0, "other");
     let mut positions = fill(&mut cluster, 0..150);
     cluster.jump_time(Duration::from_secs(10));
     assert_eq!(take_reply(&mut cluster, parked).status, LogStatus::Open, "a parked poll has passed the trimmed rows");
-    restart(&mut cluster, 0);
+    cluster.restart(0);
     for number in 150..200 {
         positions.extend(fill(&mut cluster, number..number + 1));
         cluster.advance(Duration::ZERO);
@@ -252,7 +245,7 @@ fn full_log_loses_only_its_oldest_rows() {
 fn log_shrinks_to_its_tail_on_a_nearly_full_disk() {
     let mut cluster = one_node();
     let positions = fill(&mut cluster, 0..1_100);
-    cluster.nodes[0].shard.as_mut().unwrap().set_disk_level(DiskLevel::Reserve, DiskSpace::default());
+    cluster.shard_mut(0).set_disk_level(DiskLevel::Reserve, DiskSpace::default());
     cluster.jump_time(Duration::ZERO);
     assert!(stored_bytes(&cluster) <= 1 << 20);
     assert_eq!([0, 1_000].map(|at| status(&mut cluster, positions[at])), [LogStatus::Lost, LogStatus::Open]);

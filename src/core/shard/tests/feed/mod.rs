@@ -4,23 +4,11 @@ mod entries;
 mod log;
 mod polls;
 
-use std::time::Duration;
+use quorate_protocol::wire::{ChangesReply, ChangesRequest, FeedMembers, LogPosition, LogStatus};
 
-use bytes::Bytes;
-use quorate_protocol::types::{Durability, TableName};
-use quorate_protocol::wire::{
-    Body, ChangesReply, ChangesRequest, FeedMembers, Kind, LogPosition, LogStart, LogStatus, LoggedState,
-};
-
-use super::anti_entropy::put;
-use super::cluster::{Response, TestCluster, address, put_request};
-use super::purge::restart;
+use super::*;
 
 const HOUR: Duration = Duration::from_hours(1);
-
-fn three_nodes() -> TestCluster {
-    TestCluster::new(3, 3, Durability::Os)
-}
 
 fn one_node() -> TestCluster {
     TestCluster::new(1, 1, Durability::Os)

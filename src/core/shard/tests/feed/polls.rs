@@ -1,16 +1,9 @@
 //! Tests of long polls: waiting, limits, forwarding, and the closing of a log.
 
 use quorate_protocol::replica::ReadError;
-use quorate_protocol::ring::{Removal, RemovedBy};
-use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::FailureCode;
 
 use super::*;
 use crate::feed_polls::{POLLS_MAX, READS_MAX};
-use crate::tests::anti_entropy::shard;
-use crate::tests::cluster::table_address;
-use crate::tests::node_removal::mark_removed;
-use crate::tests::rebalance::{change_layout, finish_rebalance};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -19,8 +12,7 @@ fn single_node_is_sole_owner_until_its_partitions_have_other_owners() {
     let mut cluster = three_nodes();
     let sole_owners = |cluster: &mut TestCluster| [0, 1].map(|at| poll(cluster, at, LogStart::End).is_sole_owner);
     assert_eq!(sole_owners(&mut cluster), [false, false]);
-    change_layout(&mut cluster, &[0]);
-    finish_rebalance(&mut cluster);
+    rebalance_to(&mut cluster, &[0]);
     change_layout(&mut cluster, &[0, 1]);
     assert_eq!(sole_owners(&mut cluster), [true, false]);
     finish_rebalance(&mut cluster);
@@ -94,7 +86,7 @@ fn parked_polls_are_bounded_and_are_no_requests_in_flight() {
 fn disk_reads_are_queued_and_their_failures_lose_no_log() {
     let mut cluster = one_node();
     fill(&mut cluster, 0..2);
-    restart(&mut cluster, 0);
+    cluster.restart(0);
     cluster.nodes[0].disk.hold_feed_reads = true;
     let request = request(&cluster, 0, LogStart::Beginning);
     let polls: Vec<_> = (0..READS_MAX + 2).map(|_| send(&mut cluster, 0, &request)).collect();
@@ -118,7 +110,7 @@ fn shutdown_fails_parked_and_forwarded_polls_at_once() {
     let through_peer = waiting_request(&mut cluster, 0, "");
     let through_peer = send(&mut cluster, 2, &through_peer);
     cluster.deliver_all();
-    cluster.nodes[0].shard.as_mut().unwrap().start_shutdown();
+    cluster.shard_mut(0).start_shutdown();
     cluster.run_turn(0);
     cluster.deliver_all();
     assert!(

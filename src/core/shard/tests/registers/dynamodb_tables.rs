@@ -1,17 +1,14 @@
 //! The rules that apply only to the internal tables of the DynamoDB API.
 
-use std::sync::Arc;
-
+use quorate_protocol::types::DYNAMODB_CATALOG_TABLE;
 use quorate_protocol::types::limits::DYNAMODB_VALUE_BYTES_MAX;
-use quorate_protocol::types::{DYNAMODB_CATALOG_TABLE, TableName};
 use quorate_protocol::view::View;
 
 use super::*;
-use crate::{DiskLevel, DiskSpace};
 
 /// Returns three nodes whose views `change` has modified.
 fn scenario(change: impl Fn(&mut View)) -> Scenario {
-    let mut cluster = three_nodes(Durability::Os);
+    let mut cluster = three_synced_nodes(Durability::Os);
     for at in 0..3 {
         cluster.crash(at);
         change(Arc::make_mut(&mut cluster.views[at]));

@@ -1,14 +1,6 @@
 //! Tests of the entries that linearizable items get in the feed logs.
 
-use std::time::Duration;
-
-use quorate_protocol::register::{Change, Condition, Outcome};
-use quorate_protocol::types::{Durability, Expiry};
-use quorate_protocol::wire::{Kind, LogStart, LoggedState};
-
-use super::{ALL, Scenario, check, decision};
-use crate::InjectedBug;
-use crate::tests::cluster::TestCluster;
+use super::*;
 use crate::tests::feed::states_of;
 
 fn logged(s: &mut Scenario) -> [Vec<LoggedState>; 3] {
@@ -18,7 +10,7 @@ fn logged(s: &mut Scenario) -> [Vec<LoggedState>; 3] {
 
 #[test]
 fn owners_log_writes_and_expiry_but_no_promise_or_failed_condition() {
-    let mut s = Scenario::new(TestCluster::new(3, 3, Durability::Os));
+    let mut s = Scenario::new(three_nodes());
     // A repeat proposes a receipt even if its condition fails.
     let failing = s.request(Condition::Present, Change::Delete);
     assert_eq!(decision(s.repeat(0, &ALL, &failing)).outcome, Outcome::ConditionFailed);

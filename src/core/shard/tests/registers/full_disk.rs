@@ -1,11 +1,9 @@
 //! The writes to internal tables that a full disk accepts.
 
-use quorate_protocol::types::{Expiry, OBJECTS_TABLE, TableName, VERSIONS_TABLE};
+use quorate_protocol::types::{OBJECTS_TABLE, VERSIONS_TABLE};
 use quorate_protocol::wire::WritePurpose;
 
 use super::*;
-use crate::tests::purge::ranked_owners;
-use crate::{DiskLevel, DiskSpace};
 
 /// Sends a write to node 0, and returns the code of its failure, if any.
 fn failure(scenario: &mut Scenario, condition: Condition, change: Change) -> Option<FailureCode> {
@@ -25,7 +23,7 @@ fn failure_of(scenario: &mut Scenario, request: &UpdateRequest) -> Option<Failur
 #[test]
 fn full_disks_accept_only_rewrites_of_a_manifest_that_free_space() {
     for level in [DiskLevel::Reserve, DiskLevel::Emergency] {
-        let mut scenario = Scenario::new(three_nodes(Durability::Os));
+        let mut scenario = Scenario::new(three_synced_nodes(Durability::Os));
         scenario.k = table_address(OBJECTS_TABLE, "k");
         assert_eq!(failure(&mut scenario, Condition::None, Change::put(vec![7; 10])), None);
         let found = scenario.read(0, &ALL).unwrap().unwrap_get();
@@ -57,7 +55,7 @@ fn write_that_frees_space_may_use_all_but_an_eighth_of_the_reserve() {
         (VERSIONS_TABLE, 0, WritePurpose::FreeSpace, 10_000, None),
         ("t.cas", 101, WritePurpose::FreeSpace, 1, Some(BadInput)),
     ] {
-        let mut scenario = Scenario::new(three_nodes(Durability::Os));
+        let mut scenario = Scenario::new(three_synced_nodes(Durability::Os));
         scenario.k = table_address(table, "k");
         for node in &mut scenario.cluster.nodes {
             node.shard.as_mut().unwrap().set_disk_level(DiskLevel::Emergency, DiskSpace { free, reserve: 800 });
@@ -71,7 +69,7 @@ fn write_that_frees_space_may_use_all_but_an_eighth_of_the_reserve() {
 #[test]
 fn write_is_refused_only_if_all_owners_are_full() {
     for (full, expected) in [(2, None), (3, Some(FailureCode::DiskFull))] {
-        let mut scenario = Scenario::new(three_nodes(Durability::Os));
+        let mut scenario = Scenario::new(three_synced_nodes(Durability::Os));
         let owners = ranked_owners(&scenario.cluster, &scenario.k);
         for &owner in &owners[..full] {
             let shard = scenario.cluster.nodes[owner].shard.as_mut().unwrap();

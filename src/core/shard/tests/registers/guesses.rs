@@ -1,10 +1,6 @@
 //! Writes that are based on a guess.
 
-use quorate_protocol::register::{Change, Condition, Outcome};
-use quorate_protocol::types::Consistency;
-use quorate_protocol::wire::{Body as _, GetRequest, Kind, UpdateRequest};
-
-use super::{ALL, Response, Scenario, check, decision};
+use super::*;
 
 impl Scenario {
     fn guess(&mut self, at: usize) -> Response {

@@ -1,19 +1,10 @@
 //! Tests of I17 (votes are durable) with faults that Paxos alone does not tolerate.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::DiskOrigin;
-use quorate_protocol::types::Durability;
-use quorate_protocol::wire::{Body as _, CompareReply, Kind, RangeRequest, ScanRequest};
+use quorate_protocol::wire::CompareReply;
 
-use super::{ALL, Scenario, check_on, number};
-use crate::tests::anti_entropy::{corrupt_record, heal_network, locate, run_exchanges, shard, three_nodes};
-use crate::tests::cluster::{Response, TestCluster, TestDisk, address, put_request};
-use crate::tests::purge::isolate;
-use crate::tests::rebalance::{change_layout, finish_rebalance, owners, three_owners_of};
-use crate::{InjectedBug, VoteState};
+use super::*;
+use crate::VoteState;
 
 /// A way in which a node loses its latest vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,10 +12,6 @@ enum Loss {
     Wiped,
     Restored,
     Corrupt,
-}
-
-fn three_owners() -> TestCluster {
-    three_nodes(Durability::Os)
 }
 
 impl Scenario {
@@ -77,7 +64,7 @@ impl Scenario {
 
     fn accept_loss(&mut self) {
         for at in 0..self.cluster.nodes.len() {
-            self.cluster.nodes[at].shard.as_mut().unwrap().accept_majority_loss();
+            self.cluster.shard_mut(at).accept_majority_loss();
             self.cluster.run_turn(at);
         }
     }
@@ -107,7 +94,7 @@ fn i17_majority_loss_of_any_kind_blocks_items_until_accepted() {
     for losses in kinds.into_iter().flat_map(|first| kinds.map(|second| [first, second])) {
         let bugs = [InjectedBug::IgnoreMajorityLoss, InjectedBug::TrustIncompleteRepair];
         let bugs = if losses.contains(&Loss::Corrupt) { &bugs[1..] } else { &bugs[..1] };
-        check_on(three_owners, bugs, (losses, [true, true, false], None, Some(1)), |s| {
+        check(bugs, (losses, [true, true, false], None, Some(1)), |s| {
             s.lose_votes(&losses);
             (0..3).for_each(|at| s.start(at, Verification::Verified));
             s.recover();
@@ -123,7 +110,7 @@ fn i17_majority_loss_of_any_kind_blocks_items_until_accepted() {
 
 #[test]
 fn majority_loss_blocks_listings_but_not_ordinary_tables() {
-    check_on(three_owners, &[InjectedBug::IgnoreMajorityLoss], [[false; 2], [false; 2], [true; 2]], |s| {
+    check(&[InjectedBug::IgnoreMajorityLoss], [[false; 2], [false; 2], [true; 2]], |s| {
         s.lose_votes(&[Loss::Wiped, Loss::Wiped]);
         let ordinary = address("k");
         s.cluster.put(0, &put_request(&ordinary, 1, "v", &Bytes::new())).unwrap_put();
@@ -136,26 +123,21 @@ fn majority_loss_blocks_listings_but_not_ordinary_tables() {
 
 #[test]
 fn move_does_not_hide_a_majority_loss() {
-    check_on(
-        || three_owners_of(5),
-        &[InjectedBug::IgnoreMajorityLoss],
-        vec![0, 1, 2],
-        |s| {
-            s.lose_votes(&[Loss::Restored, Loss::Restored]);
-            change_layout(&mut s.cluster, &[2, 3, 4]);
-            s.recover();
-            let before = owners(&s.cluster, 2, locate(&s.cluster, &s.k).0);
-            s.accept_loss();
-            finish_rebalance(&mut s.cluster);
-            assert_eq!(number(s.read(3, &[2, 3, 4])), Some(1));
-            before
-        },
-    );
+    check_with_nodes(5, &[InjectedBug::IgnoreMajorityLoss], vec![0, 1, 2], |s| {
+        s.lose_votes(&[Loss::Restored, Loss::Restored]);
+        change_layout(&mut s.cluster, &[2, 3, 4]);
+        s.recover();
+        let before = owners(&s.cluster, 2, locate(&s.cluster, &s.k).0);
+        s.accept_loss();
+        finish_rebalance(&mut s.cluster);
+        assert_eq!(number(s.read(3, &[2, 3, 4])), Some(1));
+        before
+    });
 }
 
 #[test]
 fn losses_in_turn_and_power_losses_need_no_operator() {
-    check_on(three_owners, &[], [Some(2); 3], |s| {
+    check(&[], [Some(2); 3], |s| {
         s.add_on(&[0, 1]);
         [0, 1, 2].map(|wiped| {
             (0..3).for_each(|at| s.start(at, Verification::Unsynced));
@@ -169,7 +151,7 @@ fn losses_in_turn_and_power_losses_need_no_operator() {
 /// Both voters return from volume snapshots, but a peer reports the second rollback only after the exchanges.
 #[test]
 fn recovery_waits_for_an_owner_whose_disk_is_unconfirmed() {
-    check_on(three_owners, &[InjectedBug::TrustUnconfirmedOwner], None, |s| {
+    check(&[InjectedBug::TrustUnconfirmedOwner], None, |s| {
         let backups = s.add_on(&[0, 1]);
         s.cluster.swap_disk(0, backups[0].clone());
         s.cluster.nodes[1].disk = backups[1].clone();
@@ -184,7 +166,7 @@ fn recovery_waits_for_an_owner_whose_disk_is_unconfirmed() {
 #[test]
 fn i17_short_rollback_is_repaired_before_the_next_vote() {
     for restarts_cleanly in [false, true] {
-        check_on(three_owners, &[InjectedBug::VoteAfterUncleanStart], (None, [false; 2], Some(2)), |s| {
+        check(&[InjectedBug::VoteAfterUncleanStart], (None, [false; 2], Some(2)), |s| {
             s.cluster.nodes[1].disk = s.add_on(&[0, 1]).swap_remove(1);
             s.start_unclean(1);
             if restarts_cleanly {
@@ -207,7 +189,7 @@ fn i17_short_rollback_is_repaired_before_the_next_vote() {
 #[test]
 fn unclean_start_skips_an_owner_that_is_down_or_completes_no_exchange() {
     for is_down in [true, false] {
-        check_on(three_owners, &[], Some(2), |s| {
+        check(&[], Some(2), |s| {
             s.add_on(&[0, 1]);
             match is_down {
                 true => s.cluster.crash(0),
@@ -223,7 +205,7 @@ fn unclean_start_skips_an_owner_that_is_down_or_completes_no_exchange() {
 /// Regression test: an owner that was rebuilding its Merkle tree was skipped, although it had the only copy of a vote.
 #[test]
 fn unclean_start_waits_longer_for_an_owner_that_is_not_ready_to_compare() {
-    let mut s = Scenario::new(three_owners());
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     s.add(0, &ALL);
     s.cluster.nodes[1].disk = s.add_on(&[0, 1]).swap_remove(1);
     s.start_unclean(1);
@@ -248,7 +230,7 @@ fn unclean_start_waits_longer_for_an_owner_that_is_not_ready_to_compare() {
 
 #[test]
 fn unclean_start_does_not_wait_for_the_repair_of_ordinary_tables() {
-    let mut s = Scenario::new(three_owners());
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     s.cluster.crash(2);
     s.cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
     s.start_unclean(2);

@@ -16,16 +16,10 @@ mod tombstones;
 mod waits;
 
 use std::fmt::Debug;
-use std::time::Duration;
 
-use quorate_protocol::register::{Change, Condition, Outcome};
-use quorate_protocol::types::{Address, Durability, WriteId};
-use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Body, Decision, FailureCode, GetReply, Header, Kind, UpdateReply, UpdateRequest};
+use quorate_protocol::wire::{Decision, GetReply, UpdateReply};
 
-use super::anti_entropy::three_nodes;
-use super::cluster::{Packet, Response, TestCluster, table_address, values};
-use crate::InjectedBug;
+use super::*;
 
 const ALL: [usize; 4] = [0, 1, 2, 3];
 
@@ -41,13 +35,24 @@ struct Scenario {
 /// three owners of a counter that node 0 has set to 1, in its second write so that the proposal is open.
 #[track_caller]
 fn check<T: PartialEq + Debug>(bugs: &[InjectedBug], expected: T, script: impl Fn(&mut Scenario) -> T) {
-    check_on(|| three_nodes(Durability::Os), bugs, expected, script);
+    check_on(|| three_synced_nodes(Durability::Os), bugs, expected, script);
+}
+
+/// Like [`check`], with `nodes` nodes of which the first three are the owners.
+#[track_caller]
+fn check_with_nodes<T: PartialEq + Debug>(
+    nodes: u16,
+    bugs: &[InjectedBug],
+    expected: T,
+    script: impl Fn(&mut Scenario) -> T,
+) {
+    check_on(|| three_owners_of(nodes), bugs, expected, script);
 }
 
 #[track_caller]
 #[expect(clippy::needless_pass_by_value, reason = "the callers pass literals")]
 fn check_on<T: PartialEq + Debug>(
-    cluster: fn() -> TestCluster,
+    cluster: impl Fn() -> TestCluster,
     bugs: &[InjectedBug],
     expected: T,
     script: impl Fn(&mut Scenario) -> T,

@@ -1,14 +1,8 @@
 //! Tests of I17 (votes are durable).
 
-use quorate_protocol::register::{Ballot, Change, Condition};
-use quorate_protocol::wire::Kind;
+use quorate_protocol::register::Ballot;
 
-use super::{ALL, Scenario, check, check_on, number};
-use crate::InjectedBug;
-use crate::tests::anti_entropy::{corrupt_record, heal_network, locate, run_exchanges, shard};
-use crate::tests::cluster::{Packet, TestDisk, table_address};
-use crate::tests::purge::{assert_nothing_stored, isolate, restart};
-use crate::tests::rebalance::{change_layout, finish_rebalance, three_owners_of};
+use super::*;
 
 /// Lets node 2 promise a ballot of node 1, whose round then times out. Returns the ballot.
 fn abandoned_promise(s: &mut Scenario) -> Ballot {
@@ -91,7 +85,7 @@ fn i17_corrupt_majority_waits_until_the_loss_is_accepted() {
         corrupt_record(&mut s.cluster, 1, &s.k);
         [false, true].map(|accept_loss| {
             s.cluster.accept_loss = accept_loss;
-            restart(&mut s.cluster, 0);
+            s.cluster.restart(0);
             s.cluster.inject_bug(s.bug);
             (0..2).for_each(|_| run_exchanges(&mut s.cluster));
             number(s.read(2, &ALL))
@@ -134,40 +128,29 @@ fn unchosen_proposal_in_an_old_backup_stays_out() {
 /// The trace in the documentation of `crate::recheck`. Without the recheck, both halves of the cluster have a quorum.
 #[test]
 fn newcomer_rechecks_an_owner_that_lost_its_disk() {
-    check_on(
-        || three_owners_of(4),
-        &[InjectedBug::SkipRecheck],
-        [Some(2), None],
-        |s| {
-            s.cluster.drop_filter = Box::new(|Packet { to, frame, .. }| {
-                matches!((to, frame.kind()), (1 | 2, Some(Kind::ReplicaConfig | Kind::ReplicaConfigReply)))
-            });
-            change_layout(&mut s.cluster, &[0, 1, 3]);
-            run_exchanges(&mut s.cluster);
-            isolate(&mut s.cluster, 3);
-            s.cluster.swap_disk(0, TestDisk::default());
-            run_exchanges(&mut s.cluster);
-            s.cluster.drop_filter = Box::new(|packet| packet.from % 2 != packet.to % 2);
-            s.cluster.set_peer_up(3, 2, false);
-            (0..2).for_each(|_| run_exchanges(&mut s.cluster));
-            [s.add(0, &ALL), s.add(1, &ALL)]
-        },
-    );
+    check_with_nodes(4, &[InjectedBug::SkipRecheck], [Some(2), None], |s| {
+        s.cluster.drop_filter = Box::new(|Packet { to, frame, .. }| {
+            matches!((to, frame.kind()), (1 | 2, Some(Kind::ReplicaConfig | Kind::ReplicaConfigReply)))
+        });
+        change_layout(&mut s.cluster, &[0, 1, 3]);
+        run_exchanges(&mut s.cluster);
+        isolate(&mut s.cluster, 3);
+        s.cluster.swap_disk(0, TestDisk::default());
+        run_exchanges(&mut s.cluster);
+        s.cluster.drop_filter = Box::new(|packet| packet.from % 2 != packet.to % 2);
+        s.cluster.set_peer_up(3, 2, false);
+        (0..2).for_each(|_| run_exchanges(&mut s.cluster));
+        [s.add(0, &ALL), s.add(1, &ALL)]
+    });
 }
 
 #[test]
 fn i17_move_carries_promises_to_the_new_owner() {
-    check_on(
-        || three_owners_of(4),
-        &[InjectedBug::JoinDropsPromise],
-        (true, Some(2)),
-        |s| {
-            let ballot = abandoned_promise(s);
-            change_layout(&mut s.cluster, &[0, 1, 3]);
-            finish_rebalance(&mut s.cluster);
-            (s.stored(3).promised() == ballot, s.add(3, &[0, 3]))
-        },
-    );
+    check_with_nodes(4, &[InjectedBug::JoinDropsPromise], (true, Some(2)), |s| {
+        let ballot = abandoned_promise(s);
+        rebalance_to(&mut s.cluster, &[0, 1, 3]);
+        (s.stored(3).promised() == ballot, s.add(3, &[0, 3]))
+    });
 }
 
 #[test]
@@ -178,12 +161,12 @@ fn i17_replica_abstains_once_a_scrub_finds_a_record_missing() {
         s.cluster.crash(1);
         let (location, now) = (locate(&s.cluster, &s.k), s.cluster.now);
         s.cluster.nodes[0].disk.items.remove(&location);
-        s.cluster.nodes[0].shard.as_mut().unwrap().scrub(now);
+        s.cluster.shard_mut(0).scrub(now);
         // Without exchanges, node 0 cannot replace the missing record with the stale one before the scrub reaches it.
         isolate(&mut s.cluster, 0);
         run_exchanges(&mut s.cluster);
         heal_network(&mut s.cluster);
-        restart(&mut s.cluster, 0);
+        s.cluster.restart(0);
         s.cluster.inject_bug(s.bug);
         let without_peer = s.cluster.get(2, &s.k, 0);
         s.cluster.boot(1, false);

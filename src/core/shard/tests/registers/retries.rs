@@ -1,17 +1,9 @@
 //! Tests of I18 (conditional writes are exactly-once) and I19 (revisions never repeat).
 
-use std::time::Duration;
+use quorate_protocol::register::ReceiptKey;
+use quorate_protocol::types::BUCKETS_TABLE;
 
-use quorate_protocol::register::{Change, Condition, Outcome, ReceiptKey};
-use quorate_protocol::types::{BUCKETS_TABLE, WriteId};
-use quorate_protocol::wire::{Body as _, FailureCode, Header, Kind, UpdateRequest};
-
-use super::{ALL, check, check_on, decision, number};
-use crate::InjectedBug;
-use crate::tests::anti_entropy::{run_exchanges, shard};
-use crate::tests::cluster::table_address;
-use crate::tests::purge::assert_nothing_stored;
-use crate::tests::rebalance::three_owners_of;
+use super::*;
 
 #[test]
 fn add_completed_by_another_owner_counts_once() {
@@ -60,27 +52,22 @@ fn i18_write_whose_receipt_was_evicted_is_not_applied_again() {
 /// Node 3 is no owner, so it forwards both attempts.
 #[test]
 fn object_store_recognizes_a_forwarded_caller_for_half_an_hour() {
-    check_on(
-        || three_owners_of(4),
-        &[],
-        [true, false],
-        |s| {
-            s.k = table_address(BUCKETS_TABLE, "k");
-            let is_replayed = |s: &mut super::Scenario| {
-                let write_id = WriteId::generate(s.cluster.now.wall_time, u64::MAX);
-                let body = UpdateRequest::new(s.k.clone(), write_id, Condition::None, Change::Delete).to_body();
-                let mark = |header: Header| header.with_receipt_key(ReceiptKey::Caller);
-                let id = s.cluster.send_with_header(3, Kind::Update, body.into(), mark);
-                decision(s.finish(id, &ALL)).replayed
-            };
-            assert!(!is_replayed(s));
-            [29, 2].map(|minutes| {
-                s.cluster.jump_time(Duration::from_mins(minutes));
-                s.delete();
-                is_replayed(s)
-            })
-        },
-    );
+    check_with_nodes(4, &[], [true, false], |s| {
+        s.k = table_address(BUCKETS_TABLE, "k");
+        let is_replayed = |s: &mut super::Scenario| {
+            let write_id = WriteId::generate(s.cluster.now.wall_time, u64::MAX);
+            let body = UpdateRequest::new(s.k.clone(), write_id, Condition::None, Change::Delete).to_body();
+            let mark = |header: Header| header.with_receipt_key(ReceiptKey::Caller);
+            let id = s.cluster.send_with_header(3, Kind::Update, body.into(), mark);
+            decision(s.finish(id, &ALL)).replayed
+        };
+        assert!(!is_replayed(s));
+        [29, 2].map(|minutes| {
+            s.cluster.jump_time(Duration::from_mins(minutes));
+            s.delete();
+            is_replayed(s)
+        })
+    });
 }
 
 #[test]
@@ -108,36 +95,26 @@ fn i18_only_a_write_that_was_never_proposed_is_reported_as_not_applied() {
 
 #[test]
 fn i18_forwarder_does_not_rule_out_an_unanswered_attempt() {
-    check_on(
-        || three_owners_of(4),
-        &[],
-        [FailureCode::TimedOut, FailureCode::NotApplied],
-        |s| {
-            let unanswered = s.send_add(3, 10);
-            let first = s.cluster.network.iter().find(|packet| packet.frame.kind() == Some(Kind::Update)).unwrap().to;
-            for at in [(first + 1) % 3, first] {
-                s.cluster.crash(at);
-            }
-            [unanswered, s.send_add(3, 100)].map(|id| s.finish(id, &ALL).unwrap().unwrap_failure().code)
-        },
-    );
+    check_with_nodes(4, &[], [FailureCode::TimedOut, FailureCode::NotApplied], |s| {
+        let unanswered = s.send_add(3, 10);
+        let first = s.cluster.network.iter().find(|packet| packet.frame.kind() == Some(Kind::Update)).unwrap().to;
+        for at in [(first + 1) % 3, first] {
+            s.cluster.crash(at);
+        }
+        [unanswered, s.send_add(3, 100)].map(|id| s.finish(id, &ALL).unwrap().unwrap_failure().code)
+    });
 }
 
 /// The first attempt fails its condition, and a repeat that the forwarder sent in the meantime applies.
 #[test]
 fn i18_forwarder_ignores_the_first_reply_after_a_repeat() {
-    check_on(
-        || three_owners_of(4),
-        &[InjectedBug::AcceptFirstAttemptReply],
-        Outcome::Applied,
-        |s| {
-            let request = s.request(Condition::Absent, Change::put("7"));
-            let id = s.send(3, &request);
-            s.run(id, |packet| packet.to != 3 && !packet.frame.header.is_repeat());
-            s.write(0, &[0, 1, 2], Condition::None, Change::Delete);
-            decision(s.finish(id, &ALL)).outcome
-        },
-    );
+    check_with_nodes(4, &[InjectedBug::AcceptFirstAttemptReply], Outcome::Applied, |s| {
+        let request = s.request(Condition::Absent, Change::put("7"));
+        let id = s.send(3, &request);
+        s.run(id, |packet| packet.to != 3 && !packet.frame.header.is_repeat());
+        s.write(0, &[0, 1, 2], Condition::None, Change::Delete);
+        decision(s.finish(id, &ALL)).outcome
+    });
 }
 
 #[test]

@@ -1,8 +1,5 @@
 //! Writes with a revision floor, as a restore sends them.
 
-use quorate_protocol::register::Revision;
-use quorate_protocol::wire::FailureCode;
-
 use super::*;
 
 fn write_above(s: &mut Scenario, floor: Revision, change: Change) -> Option<Response> {
@@ -13,7 +10,7 @@ fn write_above(s: &mut Scenario, floor: Revision, change: Change) -> Option<Resp
 
 #[test]
 fn i19_revision_floor_outlasts_purging_and_affects_no_other_item() {
-    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     let deleted = decision(write_above(&mut s, Revision::FLOOR_MAX, Change::Delete)).revision;
     assert!(deleted > Revision::FLOOR_MAX);
     let neighbor = Address::new("t.cas".into(), "k".into(), "neighbor".into()).unwrap();
@@ -28,7 +25,7 @@ fn i19_revision_floor_outlasts_purging_and_affects_no_other_item() {
 
 #[test]
 fn write_times_follow_the_clock_when_revisions_are_far_ahead() {
-    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     let began = s.cluster.now.wall_time;
     decision(write_above(&mut s, Revision::FLOOR_MAX, Change::put("1")));
     let first = s.get().versions[0].write_time();
@@ -39,7 +36,7 @@ fn write_times_follow_the_clock_when_revisions_are_far_ahead() {
 
 #[test]
 fn floor_is_rejected_above_the_limit_on_additions_and_in_ordinary_tables() {
-    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     let too_high = Revision::FLOOR_MAX.as_u64() + 1;
     for (table, floor, change) in
         [("t.cas", too_high, Change::Delete), ("t.cas", 1, Change::add(1)), ("t", 1, Change::Delete)]

@@ -1,16 +1,10 @@
 //! Tests of the writes that reads cause, and of the round trips that avoiding them costs.
 
-use quorate_protocol::types::{DYNAMODB_TRANSACTIONS_TABLE, Durability};
-use quorate_protocol::version::Siblings;
+use quorate_protocol::types::DYNAMODB_TRANSACTIONS_TABLE;
 
 use super::rounds::rounds;
 use super::settling::READS;
-use super::{ALL, Scenario, check_on};
-use crate::InjectedBug;
-use crate::tests::anti_entropy::{run_exchanges, three_nodes};
-use crate::tests::cluster::table_address;
-use crate::tests::purge::restart;
-use crate::tests::rebalance::{change_layout, three_owners_of};
+use super::*;
 
 type Step = fn(&mut Scenario);
 
@@ -18,7 +12,7 @@ type Step = fn(&mut Scenario);
 const LOSSES: [Step; 3] = [
     |s| s.cluster.crash(0),
     |s| {
-        (0..3).for_each(|at| restart(&mut s.cluster, at));
+        (0..3).for_each(|at| s.cluster.restart(at));
         s.cluster.inject_bug(s.bug);
         run_exchanges(&mut s.cluster);
     },
@@ -47,17 +41,12 @@ fn reads_of_created_deleted_or_old_items_write_nothing_without_their_proposer() 
     let histories: [(Step, i64); 3] = [(create, 1), (|s| drop(s.delete()), 0), (|s| s.cluster.purge(), 1)];
     for (write, value) in histories {
         for lose_proposer in LOSSES {
-            check_on(
-                || three_owners_of(4),
-                &[InjectedBug::AlwaysAskProposer],
-                0,
-                |s| {
-                    write(s);
-                    s.cluster.deliver_all();
-                    lose_proposer(s);
-                    rewrites_by_reads(s, value)
-                },
-            );
+            check_with_nodes(4, &[InjectedBug::AlwaysAskProposer], 0, |s| {
+                write(s);
+                s.cluster.deliver_all();
+                lose_proposer(s);
+                rewrites_by_reads(s, value)
+            });
         }
     }
 }
@@ -65,24 +54,19 @@ fn reads_of_created_deleted_or_old_items_write_nothing_without_their_proposer() 
 #[test]
 fn recently_overwritten_item_is_rewritten_once_even_across_restarts() {
     for lose_proposer in LOSSES {
-        check_on(
-            || three_owners_of(4),
-            &[InjectedBug::AlwaysAskProposer],
-            [1, 0],
-            |s| {
-                s.cluster.deliver_all();
-                [lose_proposer, LOSSES[1]].map(|lose| {
-                    lose(s);
-                    rewrites_by_reads(s, 1)
-                })
-            },
-        );
+        check_with_nodes(4, &[InjectedBug::AlwaysAskProposer], [1, 0], |s| {
+            s.cluster.deliver_all();
+            [lose_proposer, LOSSES[1]].map(|lose| {
+                lose(s);
+                rewrites_by_reads(s, 1)
+            })
+        });
     }
 }
 
 #[test]
 fn item_that_is_deleted_and_created_in_turn_returns_to_one_round_trip() {
-    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     for _ in 0..10 {
         s.add(0, &ALL);
         s.delete();
@@ -92,7 +76,7 @@ fn item_that_is_deleted_and_created_in_turn_returns_to_one_round_trip() {
 
 #[test]
 fn transaction_record_takes_one_prepare() {
-    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     s.k = table_address(DYNAMODB_TRANSACTIONS_TABLE, "k");
     s.add(0, &ALL);
     s.add(0, &ALL);

@@ -1,18 +1,6 @@
 //! Tests of I16 (registers are linearizable), of the fast paths and of progress.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use quorate_protocol::register::{Change, Condition, Outcome};
-use quorate_protocol::types::{Consistency, Durability, Expiry, WallTime};
-use quorate_protocol::wire::{Body, FailureCode, Frame, GetRequest, Header, Kind, MergeRequest, RangeRequest};
-
-use super::{ALL, Scenario, check, check_on, decision, number};
-use crate::InjectedBug;
-use crate::tests::anti_entropy::{locate, run_exchanges, shard, three_nodes};
-use crate::tests::cluster::{Packet, Response, address, put_request, table_address};
-use crate::tests::purge::{assert_nothing_stored, ranked_owners};
-use crate::tests::rebalance::{change_layout, joint_phase_exchanges, three_owners_of};
+use super::*;
 
 /// Returns the number of rounds that a node began with a `Peek`, an `Accept` and a `Prepare`.
 pub(super) fn rounds(s: &Scenario, at: usize) -> [u64; 3] {
@@ -41,7 +29,7 @@ fn put_for_a_second(s: &mut Scenario) {
 
 #[test]
 fn one_of_64_put_if_absent_wins_across_coordinators() {
-    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Sync));
     let send = |client: usize| {
         let request = s.request(Condition::Absent, Change::put(client.to_string()));
         s.send(client % 3, &request)
@@ -55,7 +43,7 @@ fn one_of_64_put_if_absent_wins_across_coordinators() {
 
 #[test]
 fn read_of_an_absent_item_writes_nothing() {
-    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Sync));
     let revision = s.get().revision().unwrap();
     assert_eq!(s.write(1, &ALL, Condition::Present, Change::Delete).outcome, Outcome::ConditionFailed);
     assert_nothing_stored(&s.cluster);
@@ -87,7 +75,7 @@ fn requests_that_wait_for_a_hot_item_share_one_round() {
 /// Two clients add in a closed loop through different owners. Each frame takes a millisecond.
 #[test]
 fn two_coordinators_both_make_progress() {
-    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Sync));
     let (mut ids, mut counts) = ([0, 1].map(|at| s.send_add(at, 1)), [0; 2]);
     for _ in 0..2_000 {
         for packet in std::mem::take(&mut s.cluster.network) {
@@ -108,7 +96,7 @@ fn two_coordinators_both_make_progress() {
 
 #[test]
 fn unrouted_requests_go_to_the_first_owner_that_is_up() {
-    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Sync));
     let owners = ranked_owners(&s.cluster, &s.k);
     for first in 0..2 {
         for &at in &owners[first..] {
@@ -129,7 +117,7 @@ fn send_unrouted_read(s: &mut Scenario, at: usize) -> u64 {
 
 /// Returns three owners of a counter that the first one has set to 2, in their order.
 fn counter_at_first_owner(bug: Option<InjectedBug>) -> (Scenario, Vec<usize>) {
-    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     s.cluster.inject_bug(bug);
     let owners = ranked_owners(&s.cluster, &s.k);
     assert_eq!([(); 2].map(|()| s.add(owners[0], &ALL)), [Some(1), Some(2)]);
@@ -171,7 +159,7 @@ fn later_owner_forwards_the_read_of_an_uncached_item() {
 #[test]
 fn forwarded_read_outlives_one_of_the_two_owners_that_have_it() {
     for (lost, is_graceful) in [(0, true), (1, true), (0, false), (1, false)] {
-        let mut s = Scenario::new(three_nodes(Durability::Os));
+        let mut s = Scenario::new(three_synced_nodes(Durability::Os));
         let owners = ranked_owners(&s.cluster, &s.k);
         s.cluster.nodes[owners[2]].disk.slow = true;
         let id = send_unrouted_read(&mut s, owners[2]);
@@ -190,7 +178,7 @@ fn forwarded_read_outlives_one_of_the_two_owners_that_have_it() {
 /// The first owner has lost the request with its connection, so there is no reason to wait for it.
 #[test]
 fn forwarded_read_that_no_owner_can_answer_fails_without_blaming_the_forwarder() {
-    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     let owners = ranked_owners(&s.cluster, &s.k);
     s.cluster.nodes[owners[2]].disk.slow = true;
     let id = send_unrouted_read(&mut s, owners[2]);
@@ -203,7 +191,7 @@ fn forwarded_read_that_no_owner_can_answer_fails_without_blaming_the_forwarder()
 
 #[test]
 fn each_kind_of_table_refuses_the_other_kind_of_write() {
-    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Os));
     let plain = s.cluster.put(0, &put_request(&s.k, 1, "v", &Bytes::new()));
     s.k = address("k");
     let id = s.send_add(0, 1);
@@ -263,17 +251,12 @@ fn i16_read_does_not_join_a_round_that_began_earlier() {
 
 #[test]
 fn i16_round_needs_a_majority_of_the_pending_replica_set() {
-    check_on(
-        || three_owners_of(4),
-        &[InjectedBug::VoteCurrentSetOnly],
-        (Some(2), None),
-        |s| {
-            s.cluster.drop_filter = joint_phase_exchanges(&s.cluster);
-            change_layout(&mut s.cluster, &[0, 1, 3]);
-            run_exchanges(&mut s.cluster);
-            (s.add(3, &ALL), s.add(0, &[0, 2]))
-        },
-    );
+    check_with_nodes(4, &[InjectedBug::VoteCurrentSetOnly], (Some(2), None), |s| {
+        s.cluster.drop_filter = joint_phase_exchanges(&s.cluster);
+        change_layout(&mut s.cluster, &[0, 1, 3]);
+        run_exchanges(&mut s.cluster);
+        (s.add(3, &ALL), s.add(0, &[0, 2]))
+    });
 }
 
 #[test]
@@ -290,7 +273,7 @@ fn expired_value_stays_gone_for_a_slow_clock() {
 
 #[test]
 fn expired_value_is_removed_without_a_request() {
-    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Sync));
     put_for_a_second(&mut s);
     s.cluster.jump_time(Duration::from_secs(400));
     (0..3).for_each(|at| s.cluster.sample_clocks(at));
@@ -335,7 +318,7 @@ fn round_does_not_outlive_its_purge_epoch() {
 /// Each `Prepare` and `Peek` waited for the hedge timer before it replaced the own vote with that of a third owner.
 #[test]
 fn coordinator_asks_all_owners_at_once_only_while_its_own_vote_is_late() {
-    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let mut s = Scenario::new(three_synced_nodes(Durability::Sync));
     let mut prepares_at_once = |key: &str, is_disk_slow: bool| {
         s.cluster.fsync(0);
         s.cluster.nodes[0].hold_fsync = is_disk_slow;
@@ -353,7 +336,7 @@ fn coordinator_asks_all_owners_at_once_only_while_its_own_vote_is_late() {
 #[test]
 fn range_does_not_wait_for_the_fsync_of_one_slow_owner() {
     for slow in [1, 2] {
-        let mut s = Scenario::new(three_nodes(Durability::Sync));
+        let mut s = Scenario::new(three_synced_nodes(Durability::Sync));
         s.cluster.nodes[slow].hold_fsync = true;
         assert_eq!(s.add(0, &ALL), Some(1));
         let started = s.cluster.now.instant;

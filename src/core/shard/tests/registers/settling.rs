@@ -1,19 +1,11 @@
 //! Tests of I24 (reads settle writes), and of what it costs.
 
 use std::cell::Cell;
-use std::rc::Rc;
-use std::time::Duration;
 
 use quorate_protocol::purge::QUIET_EPOCHS;
-use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::wire::{FailureCode, Kind};
 
 use super::rounds::{read_by_range, rounds};
-use super::{ALL, Scenario, check, number};
-use crate::InjectedBug;
-use crate::tests::anti_entropy::{run_exchanges, shard};
-use crate::tests::cluster::{Packet, Response, table_address};
-use crate::tests::purge::restart;
+use super::*;
 
 /// A request that returns the counter, through a node and with the frames between the given nodes.
 type Read = fn(&mut Scenario, usize, &[usize]) -> Option<i64>;
@@ -44,7 +36,7 @@ fn i24_write_that_a_read_has_missed_never_applies() {
                 s.cluster.crash(0);
             }
             let before = read(s, 1, &[1, 2]);
-            restart(&mut s.cluster, 0);
+            s.cluster.restart(0);
             [before, final_value(s)]
         });
     }

@@ -1,9 +1,5 @@
 //! The choice of an item's coordinator if each owner is in another site.
 
-use quorate_protocol::latency::LinkStats;
-use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::view::PeerIndex;
-
 use super::*;
 
 /// A scenario with the item's three owners, and a fourth node in the site of the last owner.

@@ -1,16 +1,10 @@
 //! Tests of I41 (only agreed deletes are skipped).
 
-use bytes::Bytes;
-use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::register::{Ballot, ProposalKind};
 use quorate_protocol::replica::{Batch, DigestCodec, Mutation, RANGE_ROWS_MAX, ScanOrder};
-use quorate_protocol::types::{Address, Hlc, PartitionId};
-use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Body, Header, Kind, RangeRequest, ScanReply, ScanRequest};
+use quorate_protocol::wire::ScanReply;
 
-use super::{ALL, Scenario, check};
-use crate::InjectedBug;
-use crate::tests::cluster::Response;
+use super::*;
 
 fn partition(s: &Scenario) -> PartitionId {
     ScanOrder::of(&s.cluster.views[0].layout).partition(&s.k)
@@ -142,7 +136,7 @@ fn i41_write_during_or_after_a_read_is_not_hidden_by_the_cache() {
             s.delete();
             s.cluster.deliver_all();
             for at in 0..3 {
-                s.cluster.nodes[at].shard.as_mut().unwrap().cache_short_runs();
+                s.cluster.shard_mut(at).cache_short_runs();
                 s.cluster.nodes[at].disk.hold_scans = is_during;
             }
             if is_during {

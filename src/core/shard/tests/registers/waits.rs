@@ -1,6 +1,5 @@
 //! Waits for a linearizable item to change.
 
-use quorate_protocol::register::Revision;
 use quorate_protocol::wire::{ITEM_WAIT_MAX, WaitRequest};
 
 use super::*;
