@@ -1,19 +1,15 @@
 //! Tests of lookups that miss the block cache.
 
-use quorate_protocol::replica::{Lookup, ReadId, Storage};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::properties::AGGREGATED_TABLE_PROPERTIES;
 
 use super::*;
-use crate::column_family::CfName;
 use crate::tuning::BLOB_BYTES_MIN;
-
-const ZERO: PartitionId = PartitionId::new(0);
 
 /// Returns a store with a tiny block cache that has `rows` in its files.
 fn reopened_with(path: &Path, rows: Vec<Mutation>) -> Store {
     let store = open(path, Durability::Os);
-    store.shard_handle(callbacks().0).storage().commit(&batch(rows)).unwrap();
+    commit_batch(&store, &batch(rows));
     store.close().unwrap();
     Store::open(StoreOptions { block_cache_bytes: 64 << 10, ..options(path, Durability::Os) }).unwrap()
 }
@@ -23,8 +19,7 @@ fn uncached_blob_is_read_by_the_pool_even_if_its_key_is_cached() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (keys, value) = ([1, 2].map(|hash| item_key("t", hash, b"")), Bytes::from(random_bytes(1, BLOB_BYTES_MIN)));
     let store = reopened_with(temp_dir.path(), keys.iter().map(|key| put(0, key, &value)).collect());
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (shard_handle, events) = shard_with_events(&store);
     let (mut storage, id) = (shard_handle.storage(), ReadId::new(1));
     for key in &keys {
         assert_eq!(storage.read(id, ZERO, key), Lookup::Pending);
@@ -75,7 +70,7 @@ fn many_partitions_fit_the_write_buffers_and_shrink_the_block_cache() {
 
     let store = store.create_partitions(&(0..1_024).map(PartitionId::new).collect::<Vec<_>>()).unwrap();
     let rows = (0..1_024).map(|partition| put(partition, &item_key("t", 1, b""), &[1; 3_000])).collect();
-    store.shard_handle(callbacks().0).storage().commit(&batch(rows)).unwrap();
+    commit_batch(&store, &batch(rows));
     let stats = resized(&store);
     assert!(stats.memtable_bytes < 20 << 20, "{}", stats.memtable_bytes);
     assert!((CACHE_BYTES / 4..CACHE_BYTES / 2).contains(&stats.cache_capacity_bytes), "{}", stats.cache_capacity_bytes);

@@ -2,14 +2,13 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use quorate_protocol::replica::{Lookup, ReadId, Storage};
 use quorate_protocol::types::BootGeneration;
 use rocksdb::WriteBatch;
 
 use super::*;
-use crate::column_family::{CfName, FORMAT_KEY};
+use crate::column_family::FORMAT_KEY;
 use crate::format_file::FORMAT_MIN;
-use crate::{BootError, CloseError, CommitError, DirectoryError, DiskIdentity, OpenError, ShardStorage};
+use crate::{BootError, CloseError, CommitError, DirectoryError, DiskIdentity};
 
 #[test]
 fn new_directory_is_accessible_only_to_its_owner() {
@@ -22,8 +21,7 @@ fn new_directory_is_accessible_only_to_its_owner() {
 
 #[test]
 fn second_open_of_a_directory_fails_and_names_the_holder() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
     assert!(matches!(error, OpenError::Directory(DirectoryError::InUse { .. })), "{error}");
     let text = error.to_string();
@@ -35,8 +33,7 @@ fn second_open_of_a_directory_fails_and_names_the_holder() {
 
 #[test]
 fn directory_stays_locked_while_partitions_are_created() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     let store = store.create_partitions(&[PartitionId::new(9)]).unwrap();
     assert!(matches!(
         Store::open(options(temp_dir.path(), Durability::Os)),
@@ -68,8 +65,7 @@ fn each_boot_increments_the_generation_and_keeps_the_disk_id() {
 
 #[test]
 fn boot_reports_whether_the_previous_shutdown_was_clean() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let mut store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, mut store) = temp_store();
     assert!(boot_store(&mut store).clean, "a fresh directory counts as clean");
     drop(store);
 
@@ -138,8 +134,7 @@ fn copy_dir(from: &Path, to: &Path) {
 
 #[test]
 fn open_without_boot_preserves_the_clean_shutdown_state() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let mut store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, mut store) = temp_store();
     boot_store(&mut store);
     drop(store);
     // Open and close without booting, first after a crash and then after a clean shutdown.
@@ -154,8 +149,7 @@ fn open_without_boot_preserves_the_clean_shutdown_state() {
 
 #[test]
 fn foreign_directory_is_rejected_with_both_ids() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let mut store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, mut store) = temp_store();
     boot_store(&mut store);
     store.close().unwrap();
 
@@ -176,8 +170,7 @@ fn foreign_directory_is_rejected_with_both_ids() {
 
 #[test]
 fn meta_records_survive_a_crash() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     assert_eq!(store.meta().record("roster").unwrap(), None);
     store.meta().put_record("roster", b"all").unwrap();
     drop(store);
@@ -187,8 +180,7 @@ fn meta_records_survive_a_crash() {
 
 #[test]
 fn unknown_format_is_rejected_with_both_versions() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     rewrite_format(&store, Some(&99_u16.to_be_bytes()));
     drop(store);
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
@@ -245,12 +237,8 @@ fn format_file_rises_after_an_interrupted_attempt_and_never_falls() {
 #[test]
 fn data_without_a_format_record_is_rejected() {
     for record in [None, Some(&b"junk"[..])] {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let store = open(temp_dir.path(), Durability::Os);
-        let (callbacks, _events) = callbacks();
-        let shard_handle = store.shard_handle(callbacks);
-        shard_handle.storage().commit(&batch(vec![put(2, &item_key("t", 1, b""), b"v")])).unwrap();
-        drop(shard_handle);
+        let (temp_dir, store) = temp_store();
+        commit_batch(&store, &batch(vec![put(2, &item_key("t", 1, b""), b"v")]));
         rewrite_format(&store, record);
         drop(store);
         let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
@@ -271,8 +259,7 @@ fn rewrite_format(store: &Store, record: Option<&[u8]>) {
 
 #[test]
 fn unknown_column_family_is_rejected() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     store.database.db().create_cf("p12", &rocksdb::Options::default()).unwrap();
     drop(store);
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
@@ -281,8 +268,7 @@ fn unknown_column_family_is_rejected() {
 
 #[test]
 fn close_and_reopen_fail_while_a_shard_is_running() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let mut store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, mut store) = temp_store();
     boot_store(&mut store);
     let shard_handle = store.shard_handle(callbacks().0);
     assert!(matches!(store.close(), Err(CloseError::ShardsRunning { shards: 1, .. })));
@@ -305,10 +291,8 @@ fn create_partition_7(storage: &mut ShardStorage<'_>, events: &Receiver<Event>) 
 
 #[test]
 fn partition_is_created_while_a_shard_runs() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let (seven, key) = (PartitionId::new(7), item_key("t", 1, b""));
     let missing = storage.commit(&batch(vec![put(0, &key, b"v"), put(7, &key, b"v")]));
@@ -331,10 +315,8 @@ fn partition_is_created_while_a_shard_runs() {
 /// later delete.
 #[test]
 fn dropped_and_recreated_partition_is_empty() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let (seven, key) = (PartitionId::new(7), item_key("t", 1, b""));
     for round in 0..3 {
@@ -355,8 +337,7 @@ fn dropped_and_recreated_partition_is_empty() {
 
 #[test]
 fn stored_replica_configs_are_loaded_after_a_crash() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     store.put_replica_configs([(PartitionId::new(300), b"a".to_vec()), (PartitionId::new(2), b"b".to_vec())]).unwrap();
     drop(store);
     let store = open(temp_dir.path(), Durability::Os);

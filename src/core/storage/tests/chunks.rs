@@ -1,10 +1,9 @@
 //! The chunk directory: its files, the drop of partitions, and its tie to the data directory.
 
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use quorate_protocol::replica::{
-    ChunkDir, ChunkFile, FileJob, FileName, FileOutcome, FileRow, FileTask, ReadId, Storage, UnreadableCopy,
+    ChunkDir, ChunkFile, FileJob, FileName, FileOutcome, FileRow, FileTask, UnreadableCopy,
 };
 use quorate_protocol::types::CHUNKS_TABLE;
 use tempfile::TempDir;
@@ -12,7 +11,6 @@ use tempfile::TempDir;
 use super::*;
 use crate::StorageStats;
 
-const ZERO: PartitionId = PartitionId::new(0);
 const VALUE_BYTES: usize = 128 << 10;
 
 /// A data directory `data`, with room for chunk directories next to it.
@@ -72,7 +70,7 @@ fn store_chunk(store: &Store, number: u64) {
     let record = record_of(&key, number + 1, VALUE_BYTES);
     let file_of = |version: &Version| Some(write(store, number, &version.value));
     let row = FileRow::encode(key.as_bytes(), &Siblings::decode(&record).unwrap(), &record, file_of).unwrap();
-    store.shard_handle(callbacks().0).storage().commit(&indexed_batch(vec![put(0, &key, &row)])).unwrap();
+    commit_batch(store, &indexed_batch(vec![put(0, &key, &row)]));
 }
 
 /// Returns the number and size of the chunk files according to the stats.

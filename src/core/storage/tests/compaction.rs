@@ -1,13 +1,12 @@
 //! Tests of the compactor: the space that it frees, and the work that it avoids.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
 
 use quorate_protocol::replica::{KeyRange, ReplacedRecord, ScanRange};
 
 use super::*;
 use crate::CompactionControl;
-use crate::column_family::{CfName, ColumnFamily};
+use crate::column_family::ColumnFamily;
 use crate::compactor::{CompactError, Compactor, TINY_BLOB_FILES_MAX, Trigger, next_step};
 use crate::deleted_spans::{DELETIONS_MIN, DeletionCounter};
 use crate::digest_index::read_scan_page;

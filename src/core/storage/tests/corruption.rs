@@ -1,25 +1,23 @@
 //! Tests with corrupt table and blob files: RocksDB's behavior, detection and salvage.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
-    ChunkFile, Damage, DueIndex, FileName, FileRow, HintId, ItemRange, KeyKind, Lookup, Placeholder, ReadId,
-    ScrubRange, Storage, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, replica_config_key,
+    ChunkFile, Damage, DueIndex, FileName, FileRow, HintId, ItemRange, KeyKind, Placeholder, ScrubRange,
+    TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, replica_config_key,
 };
-use quorate_protocol::types::{Expiry, Hlc};
+use quorate_protocol::types::Expiry;
 use quorate_protocol::version::Lifetime;
 use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{DB, FlushOptions, Options};
 
 use super::*;
+use crate::MetaStore;
 use crate::blob_file::BlobFile;
-use crate::column_family::CfName;
 use crate::corruption_monitor::CorruptionMonitor;
 use crate::database::sync_wal;
 use crate::meta::CORRUPT_FAMILIES;
@@ -30,9 +28,7 @@ use crate::salvage::bad_sectors::CONFIRM_AFTER;
 use crate::salvage::reader::{Gaps, SalvageReader};
 use crate::salvage::stage::{CopyMode, StagedCopy};
 use crate::tuning::{BLOB_BYTES_MIN, LEVEL_0_FILES, Tuning};
-use crate::{MetaStore, ShardStorage};
 
-const ZERO: PartitionId = PartitionId::new(0);
 const FAMILY: CfName = CfName::Partition(ZERO);
 const ITEMS: u64 = 3000;
 /// The sequence number of the last entry trimmed from the recent-writes log.
@@ -91,13 +87,9 @@ fn two_generations(temp_dir: &Path) -> PathBuf {
     let store = open(temp_dir, Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
     write(&store, 1, 0..100, 1);
-    let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
-    store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
-    drop(handle);
-    let shard_handle = store.shard_handle(callbacks().0);
+    compact(&store, FAMILY);
     let log = [log_mutation(TRIMMED + 1, Some(b"r".to_vec())), log_mutation(TRIMMED, None)];
-    shard_handle.storage().commit(&batch(log.into())).unwrap();
-    drop(shard_handle);
+    commit_batch(&store, &batch(log.into()));
     write(&store, 0, (0..ITEMS).step_by(2), 2);
     let file = newest_table(&store, "p0000");
     store.close().unwrap();
@@ -278,8 +270,7 @@ fn swap_delays_only_the_requests_of_its_partition() {
         };
         let store = Store::open_with(options(temp_dir.path(), Durability::Os), Arc::new(sync)).unwrap();
         SalvageReader::new(&store.database, FAMILY).unwrap().find_gaps().unwrap();
-        let (callbacks, events) = callbacks();
-        let shard_handle = store.shard_handle(callbacks);
+        let (shard_handle, events) = shard_with_events(&store);
         let storage = RefCell::new(shard_handle.storage());
         wait_for("the swap has begun", || {
             let mut storage = storage.borrow_mut();
@@ -328,13 +319,12 @@ fn store_opens_after_level_zero_of_a_corrupt_partition_has_filled() {
 /// Flips one bit at each of `offsets` places of a small table file, a large one and a blob file.
 fn check_flipped_bits(offsets: u64) {
     for (new_items, padding) in [(2, 0), (100, 0), (20, BLOB_BYTES_MIN)] {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let mut store = open(temp_dir.path(), Durability::Os);
+        let (temp_dir, mut store) = temp_store();
         for step in 0..offsets {
             // From the second step on, some items are only in the files of the previous salvage.
             write(&store, 0, if step == 0 { 0..300 } else { 0..200 }, step);
             let new = (50..50 + new_items).map(|n| put(0, &key(n), &[value(n, step + 1), vec![0; padding]].concat()));
-            store.shard_handle(callbacks().0).storage().commit(&indexed_batch(new.collect())).unwrap();
+            commit_batch(&store, &indexed_batch(new.collect()));
             flush(&store, 0);
             let mut items = rows_of(&store, KeyKind::Item);
             store.database.db().cancel_all_background_work(true);
@@ -409,8 +399,7 @@ fn io_error_is_damage_only_if_it_lasts_while_other_files_are_readable() {
 /// Regression test: such an error made the start discard the rows of the file.
 #[test]
 fn passing_io_error_fails_the_start_and_changes_nothing() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     write(&store, 0, 0..100, 1);
     let file = newest_table(&store, "p0000");
     store.close().unwrap();
@@ -467,8 +456,7 @@ fn rows_that_a_corrupt_block_hides_are_derived_or_looked_up() {
 
 #[test]
 fn replica_configs_and_older_hints_survive_a_corrupt_block_of_hints() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     let commit = |row| store.shard_handle(callbacks().0).storage().commit(&batch(vec![row])).unwrap();
     let hint = key(0).hint_key(HintId { target: NodeId::new(7), partition: ZERO, epoch: PurgeEpoch::FIRST });
     commit(put(0, &hint, b"hint"));
@@ -492,11 +480,10 @@ fn replica_configs_and_older_hints_survive_a_corrupt_block_of_hints() {
 #[test]
 fn corrupt_hints_trigger_a_rebuild_at_the_first_open() {
     const HINTS: u64 = 500;
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     let id = HintId { target: NodeId::new(7), partition: ZERO, epoch: PurgeEpoch::FIRST };
     let hint = |n: u64| put(0, &key(n).hint_key(id), &value(n, 1));
-    store.shard_handle(callbacks().0).storage().commit(&batch((0..HINTS).map(hint).collect())).unwrap();
+    commit_batch(&store, &batch((0..HINTS).map(hint).collect()));
     flush_family(&store, CfName::Hints);
     let file = newest_table(&store, "hints");
     store.close().unwrap();
@@ -518,8 +505,7 @@ fn corrupt_hints_are_salvaged_while_two_shards_write() {
     let hint = |n: u64| put(0, &key(n).hint_key(id), &value(n, 1));
     // The first block also hides rows of other kinds in the older file.
     for offset in [10, 100_000] {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let store = open(temp_dir.path(), Durability::Os);
+        let (temp_dir, store) = temp_store();
         let unknown_rows: [&[u8]; 5] = [&[0, b'x'], &[1, 1], &[13, 1], b"name", &[255, 1]];
         let handle = store.database.cf_handle(CfName::Hints).unwrap();
         for key in unknown_rows {
@@ -528,7 +514,7 @@ fn corrupt_hints_are_salvaged_while_two_shards_write() {
         drop(handle);
         flush_family(&store, CfName::Hints);
         let shard_handles = [0, 1].map(|_| store.shard_handle(callbacks().0));
-        let mut shards = shard_handles.each_ref().map(crate::ShardHandle::storage);
+        let mut shards = shard_handles.each_ref().map(ShardHandle::storage);
         store.database.write_formats(&[CfName::Hints]).unwrap();
         store.put_replica_configs([(ZERO, b"config".to_vec())]).unwrap();
         shards[0].commit(&batch((0..500).map(hint).collect())).unwrap();
@@ -619,8 +605,7 @@ fn new_damage_or_a_full_disk_aborts_the_copy() {
 #[test]
 fn crash_at_any_step_of_a_swap_loses_nothing() {
     for steps in 0..=4 {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let store = open(temp_dir.path(), Durability::Os);
+        let (temp_dir, store) = temp_store();
         write(&store, 0, 0..100, 1);
         let mut items = rows_of(&store, KeyKind::Item);
         let reader = SalvageReader::new(&store.database, FAMILY).unwrap();
@@ -652,9 +637,7 @@ fn corruption_hit_by_a_compaction_is_found_without_stopping_writes() {
     let file = two_generations(temp_dir.path());
     corrupt_file(&file, 300_000);
     let store = open(temp_dir.path(), Durability::Os);
-    let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
-    store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
-    drop(handle);
+    compact(&store, FAMILY);
     write(&store, 1, 0..10, 2);
     wait_for("the corruption is detected", || store.corrupt_family_count() == 1);
     wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
@@ -664,8 +647,7 @@ fn corruption_hit_by_a_compaction_is_found_without_stopping_writes() {
 /// Undetected, this corruption would fail every compaction until RocksDB stopped writes because of too many files.
 #[test]
 fn corruption_under_a_range_tombstone_is_found_and_loses_nothing() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     write(&store, 0, 0..10, 1);
     let shard_handle = store.shard_handle(callbacks().0);
     shard_handle
@@ -683,9 +665,7 @@ fn corruption_under_a_range_tombstone_is_found_and_loses_nothing() {
     let log = |store: &Store| store.shard_handle(callbacks().0).storage().load(ZERO).unwrap().log.len();
     let store = open(temp_dir.path(), Durability::Os);
     assert_eq!((log(&store), store.corrupt_family_count()), (1, 0), "reads must skip the corrupt block");
-    let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
-    store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
-    drop(handle);
+    compact(&store, FAMILY);
     wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
     assert_eq!(salvage(&store, &mut rows_of(&store, KeyKind::Item)), None);
     wait_for("the file is removed", || !file.exists());
@@ -715,8 +695,7 @@ fn corruption_is_recorded_after_another_corrupt_family_is_dropped() {
 
 #[test]
 fn corrupt_cached_hint_marks_the_hints_column_family() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let hint = key(0).hint_key(HintId { target: NodeId::new(7), partition: ZERO, epoch: PurgeEpoch::FIRST });
     let (db, handle) = (store.database.db(), store.database.cf_handle(CfName::Hints).unwrap());
     let shard_handle = store.shard_handle(callbacks().0);
@@ -739,11 +718,7 @@ fn newest_generation_in_a_blob_file(temp_dir: &Path) -> PathBuf {
     let store = open(temp_dir, Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
     let large = |n| put(0, &key(n), &[value(n, 2), vec![0; BLOB_BYTES_MIN]].concat());
-    store
-        .shard_handle(callbacks().0)
-        .storage()
-        .commit(&indexed_batch((0..ITEMS).step_by(2).map(large).collect()))
-        .unwrap();
+    commit_batch(&store, &indexed_batch((0..ITEMS).step_by(2).map(large).collect()));
     flush(&store, 0);
     let [file] = BlobFile::list(&store.database, CfName::Partition(ZERO)).try_into().unwrap();
     assert!(!file.is_corrupt(&store.database));

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_FLUSHES};
 
 use super::*;
-use crate::column_family::CfName;
 use crate::flush_retry::FlushRetrier;
 use crate::flusher::FLUSH_AGE_TICKS;
 use crate::tuning::{LEVEL_0_SLOWDOWN_FILES, MEMTABLES_MAX};
@@ -33,8 +32,7 @@ fn fsync_covers_exactly_the_commits_before_it_started() {
     };
     let store = Store::open_with(options(temp_dir.path(), Durability::Sync), Arc::new(sync)).unwrap();
     let store = store.create_partitions(&[PartitionId::new(0)]).unwrap();
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     armed.store(true, Ordering::SeqCst);
 
@@ -63,17 +61,10 @@ fn fsync_covers_exactly_the_commits_before_it_started() {
 /// RocksDB keeps trying to write a memtable, which would block the node's shutdown forever.
 #[test]
 fn close_returns_when_table_files_cannot_be_written() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, _events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (temp_dir, store) = temp_store();
     let value = vec![7; 1 << 20];
     let writes = (0..8).flat_map(|n| (0..4).map(move |partition| (partition, n)));
-    shard_handle
-        .storage()
-        .commit(&batch(writes.map(|(at, n)| put(at, &item_key("t", n, b""), &value)).collect()))
-        .unwrap();
-    drop(shard_handle);
+    commit_batch(&store, &batch(writes.map(|(at, n)| put(at, &item_key("t", n, b""), &value)).collect()));
     let tables = || {
         std::fs::read_dir(temp_dir.path().join("rocksdb"))
             .unwrap()
@@ -99,8 +90,7 @@ fn every_shard_receives_increasing_durable_sequences() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Sync);
     let run = |partition: u16| {
-        let (callbacks, events) = callbacks();
-        let shard_handle = store.shard_handle(callbacks);
+        let (shard_handle, events) = shard_with_events(&store);
         std::thread::spawn(move || {
             let mut storage = shard_handle.storage();
             let (mut last, mut durable) = (0, 0);
@@ -137,8 +127,7 @@ fn interval_syncs_periodically_and_os_only_on_request() {
         };
         let store = Store::open_with(options(temp_dir.path(), durability), Arc::new(sync)).unwrap();
         let store = store.create_partitions(&[PartitionId::new(0)]).unwrap();
-        let (callbacks, events) = callbacks();
-        let shard_handle = store.shard_handle(callbacks);
+        let (shard_handle, events) = shard_with_events(&store);
         let before = syncs.load(Ordering::SeqCst);
         let sequence = shard_handle.storage().commit(&single_put(1)).unwrap();
         if durability == Durability::Interval {
@@ -171,9 +160,8 @@ fn fsync_error_is_final() {
     let store = Store::open_with(options(temp_dir.path(), Durability::Sync), Arc::new(sync)).unwrap();
     let mut store = store.create_partitions(&[PartitionId::new(0)]).unwrap();
     boot_store(&mut store);
-    let (callbacks, events) = callbacks();
-    let (other_callbacks, other_events) = super::callbacks();
-    let (shard_handle, other) = (store.shard_handle(callbacks), store.shard_handle(other_callbacks));
+    let (shard_handle, events) = shard_with_events(&store);
+    let (other, other_events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let first = storage.commit(&single_put(1)).unwrap();
     storage.request_sync(first);
@@ -207,11 +195,9 @@ fn fsync_error_is_final() {
 
 #[test]
 fn failed_commit_is_final_for_every_shard() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let (other_callbacks, other_events) = super::callbacks();
-    let (shard_handle, other) = (store.shard_handle(callbacks), store.shard_handle(other_callbacks));
+    let (_temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
+    let (other, other_events) = shard_with_events(&store);
     let (mut storage, mut other) = (shard_handle.storage(), other.storage());
     storage.commit(&single_put(0)).unwrap();
     // Simulate a disk failure: RocksDB rejects writes to a dropped column family.
@@ -229,8 +215,7 @@ fn failed_commit_is_final_for_every_shard() {
 /// shard would be acknowledged and then lost.
 #[test]
 fn commit_waits_for_a_concurrent_commit_and_shares_its_failure() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let (entered_tx, entered) = mpsc::channel();
     let (fail, failing) = mpsc::channel::<()>();
     let database = Arc::clone(&store.database);
@@ -255,8 +240,7 @@ fn commit_waits_for_a_concurrent_commit_and_shares_its_failure() {
 /// Simulates a power loss that truncates the write-ahead log in the middle of a record.
 #[test]
 fn torn_log_loses_only_its_tail() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     for n in 0..20 {
@@ -286,8 +270,7 @@ fn torn_log_loses_only_its_tail() {
 /// and fill the disk.
 #[test]
 fn few_writes_are_flushed_only_after_an_hour() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     shard_handle.storage().commit(&single_put(1)).unwrap();
     let database = &store.database;
@@ -314,8 +297,7 @@ fn few_writes_are_flushed_only_after_an_hour() {
 /// pinned the log.
 #[test]
 fn failed_flush_is_retried() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     shard_handle.storage().commit(&single_put(1)).unwrap();
     let (database, name) = (&store.database, CfName::Partition(PartitionId::new(0)));
@@ -334,8 +316,7 @@ fn failed_flush_is_retried() {
 /// restart. After three, writes also stayed stalled.
 #[test]
 fn flush_is_retried_however_many_have_failed() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let database = &store.database;
     let name = CfName::Partition(PartitionId::new(0));
@@ -372,8 +353,7 @@ fn flush_is_retried_however_many_have_failed() {
 /// Regression test: while flushes failed and compactions were behind, a scan could block, and the node could not stop.
 #[test]
 fn compaction_backlog_blocks_neither_a_flush_request_nor_the_shutdown() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let database = Arc::clone(&store.database);
     let name = CfName::Partition(PartitionId::new(0));
@@ -402,8 +382,7 @@ fn compaction_backlog_blocks_neither_a_flush_request_nor_the_shutdown() {
 /// A corrupt partition is not compacted, so its level 0 keeps growing. Unless it is flushed, it pins the log.
 #[test]
 fn corrupt_partition_is_flushed_however_many_files_it_has() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let database = &store.database;
     let name = CfName::Partition(PartitionId::new(0));
@@ -418,8 +397,7 @@ fn corrupt_partition_is_flushed_however_many_files_it_has() {
 
 #[test]
 fn log_files_do_not_pile_up() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     // Partition 1 is written once; partition 0 is flushed again and again.
@@ -435,8 +413,7 @@ fn log_files_do_not_pile_up() {
 /// RocksDB's own limit is twice the write buffers.
 #[test]
 fn idle_partition_is_flushed_when_it_pins_too_much_of_the_log() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     storage.commit(&batch(vec![put(1, &item_key("t", 1, b""), b"v")])).unwrap();

@@ -2,11 +2,10 @@
 
 use std::ops::Range;
 
-use quorate_protocol::replica::{FeedRange, FeedRowId, FeedSeek, FeedWrites, ReadId, Storage, StoredFeedRow};
+use quorate_protocol::replica::{FeedRange, FeedRowId, FeedSeek, FeedWrites, StoredFeedRow};
 
 use super::*;
 use crate::CommitError;
-use crate::column_family::CfName;
 use crate::compactor::Compactor;
 use crate::space::SpaceUsage;
 
@@ -49,8 +48,7 @@ fn flushed_bytes(store: &Store) -> u64 {
 
 #[test]
 fn feed_logs_are_deleted_when_the_node_leaves() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = open(dir.path(), Durability::Os);
+    let (dir, store) = temp_store();
     let write = || commit(&store, FeedWrites { rows: rows(0, 0..1), ..FeedWrites::default() });
     let family = store.database.family(CfName::Feed).unwrap();
     family.clear_dirty();
@@ -64,8 +62,7 @@ fn feed_logs_are_deleted_when_the_node_leaves() {
 
 #[test]
 fn rows_are_found_and_paged_after_a_crash() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = open(dir.path(), Durability::Os);
+    let (dir, store) = temp_store();
     append(&store, [rows(1, 0..10), rows(2, 0..10)].concat());
     // A reset adds its row within the range that it deletes.
     commit(&store, FeedWrites { deleted: vec![id(2, 0)..id(3, 0)], deleted_bytes: 0, rows: rows(2, 3..4) }).unwrap();
@@ -82,8 +79,7 @@ fn rows_are_found_and_paged_after_a_crash() {
 
 #[test]
 fn compactor_frees_the_space_of_trimmed_rows() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = open(dir.path(), Durability::Os);
+    let (_dir, store) = temp_store();
     append(&store, [rows(0, 0..1_000), rows(1, 0..10)].concat());
     let before = flushed_bytes(&store);
     let deleted_bytes = 990 * ROW_BYTES as u64;
@@ -95,8 +91,7 @@ fn compactor_frees_the_space_of_trimmed_rows() {
 
 #[test]
 fn corrupt_column_family_is_replaced_by_an_empty_one_without_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = open(dir.path(), Durability::Os);
+    let (dir, store) = temp_store();
     append(&store, rows(0, 0..200));
     flushed_bytes(&store);
     let files = store.database.db().live_files().unwrap();
@@ -127,21 +122,13 @@ fn corrupt_column_family_is_replaced_by_an_empty_one_without_a_restart() {
 
 #[test]
 fn crash_before_the_replacement_of_a_corrupt_column_family_discards_the_logs() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = open(dir.path(), Durability::Os);
+    let (dir, store) = temp_store();
     append(&store, rows(0, 0..1));
     store.close().unwrap();
     let tuning = crate::tuning::Tuning::new(&options(dir.path(), Durability::Os));
     let sync = Arc::new(crate::database::sync_wal);
-    let database = crate::open::open_database(
-        &dir.path().join("rocksdb"),
-        FormatLevel::LATEST,
-        &tuning,
-        &[],
-        sync,
-        Arc::default(),
-    )
-    .unwrap();
+    let path = dir.path().join("rocksdb");
+    let database = crate::open::open_database(&path, FormatLevel::LATEST, &tuning, &[], sync, Arc::default()).unwrap();
     crate::MetaStore::new(&database).apply(&[(crate::meta::CORRUPT_FAMILIES, Some(b"feed\n".to_vec()))]).unwrap();
     drop(database);
     for expected in [None, Some(id(0, 0))] {

@@ -1,23 +1,16 @@
 //! One flipped bit in each kind of file of a data directory, and the backup of `meta`.
 
-use std::collections::BTreeMap;
-use std::fs;
-
 use quorate_protocol::purge::PurgeEpoch;
-use quorate_protocol::replica::{HintId, Storage, replica_config_key};
+use quorate_protocol::replica::{HintId, replica_config_key};
 use quorate_protocol::types::BootGeneration;
 
 use super::corruption::{flip_bit, newest_table};
 use super::*;
-use crate::OpenError;
-use crate::column_family::CfName;
 use crate::format_file::FORMAT_MIN;
 use crate::read_pool::lookup;
 use crate::rebuild::Rebuilder;
 use crate::salvage::reader::{Gaps, SalvageReader};
 use crate::salvage::stage::{CopyMode, StagedCopy};
-
-const ZERO: PartitionId = PartitionId::new(0);
 
 /// A function that chooses an offset in the contents of a file.
 type Offset = fn(&[u8]) -> usize;
@@ -30,11 +23,7 @@ fn rows() -> [(&'static str, u16, ItemKey); 4] {
 }
 
 fn commit(store: &Store, mutation: Mutation) {
-    store.shard_handle(callbacks().0).storage().commit(&batch(vec![mutation])).unwrap();
-}
-
-fn compact(store: &Store, name: CfName) {
-    store.database.db().compact_range_cf(&store.database.cf_handle(name).unwrap(), None::<&[u8]>, None::<&[u8]>);
+    commit_batch(store, &batch(vec![mutation]));
 }
 
 /// Returns a booted store with one table file in each column family.

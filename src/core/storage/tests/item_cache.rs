@@ -1,17 +1,12 @@
 //! Compares the item cache with a plain map under random writes, failed commits, corruption and restarts.
 
-use std::collections::BTreeMap;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
-use quorate_protocol::replica::{Lookup, ReadId, RecordDigest, Storage};
+use quorate_protocol::replica::RecordDigest;
 use quorate_protocol::version::ItemHeader;
 
 use super::*;
-use crate::column_family::CfName;
-use crate::{ShardStorage, flusher};
-
-const ZERO: PartitionId = PartitionId::new(0);
+use crate::flusher;
 
 /// A test operation on one item or on the entire store.
 #[derive(Debug, Clone, Copy)]
@@ -70,8 +65,7 @@ fn first_mismatch(sessions: &[Vec<(u64, Step)>]) -> Option<String> {
         // The cache holds about three large items, so some are always evicted.
         let store = Store::open(StoreOptions { item_cache_bytes: 5_000, ..options(temp_dir.path(), Durability::Os) });
         let store = store.unwrap().create_partitions(&[ZERO]).unwrap();
-        let (callbacks, events) = callbacks();
-        let shard_handle = store.shard_handle(callbacks);
+        let (shard_handle, events) = shard_with_events(&store);
         map.values_mut().for_each(ExpectedItem::invalidate_cached);
         let mut session = Session { store: &store, storage: shard_handle.storage(), events, map: &mut map };
         steps.iter().find_map(|(item, step)| {

@@ -15,6 +15,8 @@ mod reads;
 mod timing;
 mod wal_damage;
 
+use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
@@ -23,12 +25,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::ListedItem;
-use quorate_protocol::replica::{Batch, DigestCodec, ItemKey, Mutation, log_entry_key};
+use quorate_protocol::replica::{Batch, DigestCodec, ItemKey, Lookup, Mutation, ReadId, Storage, log_entry_key};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{ActorId, Address, ClusterId, DiskId, Durability, Hlc, NodeId, PartitionId, WriteId};
 use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, WriteOrigin, checksum};
 
-use crate::{BootInfo, ReadCompletion, ShardCallbacks, Store, StoreOptions};
+use crate::column_family::CfName;
+use crate::{BootInfo, OpenError, ReadCompletion, ShardCallbacks, ShardHandle, ShardStorage, Store, StoreOptions};
+
+const ZERO: PartitionId = PartitionId::new(0);
 
 /// A callback invocation that a shard received.
 #[derive(Debug, PartialEq, Eq)]
@@ -87,6 +92,27 @@ fn options(path: &Path, durability: Durability) -> StoreOptions {
 pub(crate) fn open(path: &Path, durability: Durability) -> Store {
     let store = Store::open(options(path, durability)).unwrap();
     store.create_partitions(&[0, 1, 2, 3].map(PartitionId::new)).unwrap()
+}
+
+/// Opens a store with partitions 0 to 3 in a new directory, which must outlive it.
+fn temp_store() -> (tempfile::TempDir, Store) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    (temp_dir, store)
+}
+
+fn shard_with_events(store: &Store) -> (ShardHandle, Receiver<Event>) {
+    let (callbacks, events) = callbacks();
+    (store.shard_handle(callbacks), events)
+}
+
+/// Commits `batch` through a shard that stops afterward.
+fn commit_batch(store: &Store, batch: &Batch) {
+    store.shard_handle(callbacks().0).storage().commit(batch).unwrap();
+}
+
+fn compact(store: &Store, name: CfName) {
+    store.database.db().compact_range_cf(&store.database.cf_handle(name).unwrap(), None::<&[u8]>, None::<&[u8]>);
 }
 
 fn boot_store(store: &mut Store) -> BootInfo {

@@ -1,14 +1,12 @@
 //! Compares the store with an ordered map under random commits, reads, scans, clean restarts and crashes.
 
-use std::collections::BTreeMap;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 use quorate_protocol::merkle::index_order;
-use quorate_protocol::replica::{Lookup, ReadId, ScanRange, Storage};
+use quorate_protocol::replica::ScanRange;
 
 use super::*;
-use crate::{ShardStorage, flusher};
+use crate::flusher;
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -64,8 +62,7 @@ proptest! {
         let mut model = Model::new();
         for (steps, end) in sessions {
             let store = open(temp_dir.path(), Durability::Os);
-            let (callbacks, events) = callbacks();
-            let shard_handle = store.shard_handle(callbacks);
+            let (shard_handle, events) = shard_with_events(&store);
             let mut storage = shard_handle.storage();
             for step in steps {
                 apply_step(&step, &store, &mut storage, &events, &mut model)?;

@@ -1,18 +1,14 @@
 //! Tests of range reads on hash memtables, where RocksDB can omit rows without reporting an error.
 
-use std::time::Instant;
-
-use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangeContents, RangePage, ReadId, Storage};
+use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangeContents, RangePage};
 use quorate_protocol::types::Grouping;
-use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, WriteOrigin, checksum};
+use quorate_protocol::version::{CausalContext, ConflictPolicy};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use super::*;
-use crate::column_family::CfName;
+use crate::flusher;
 use crate::range::read_range_page;
-use crate::{ShardStorage, flusher};
 
-const ZERO: PartitionId = PartitionId::new(0);
 const HASH: u64 = 7;
 
 fn address_of(sort: &str) -> Address {
@@ -75,8 +71,7 @@ fn neighbor_keys() -> Vec<Mutation> {
 #[test]
 fn only_short_ranges_in_memory_are_read_on_the_shard_thread() {
     for (reverse, value_bytes) in [(false, 500), (true, 500), (false, 5_000)] {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let store = open(temp_dir.path(), Durability::Os);
+        let (_temp_dir, store) = temp_store();
         let (mut callbacks, events) = callbacks();
         let (offer, offered) = mpsc::channel();
         callbacks.try_complete = Arc::new(move |completion| {
@@ -97,7 +92,7 @@ fn only_short_ranges_in_memory_are_read_on_the_shard_thread() {
         // A reverse range first has to find its seek points.
         is_inline(10);
         assert!(is_inline(10), "in the memtable");
-        flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
+        flush(&store);
         assert!(!is_inline(1), "on the disk");
         assert!(!is_inline(30), "partly on the disk");
         assert!(is_inline(30), "in the block cache");
@@ -108,10 +103,8 @@ fn only_short_ranges_in_memory_are_read_on_the_shard_thread() {
 /// A prefix iterator that moves backward silently misses the memtable's rows.
 #[test]
 fn reverse_range_equals_the_reversed_forward_range() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (_temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     storage.commit(&batch(neighbor_keys())).unwrap();
     // Grow the range beyond the size of a window, with rows in both table files and the memtable.
@@ -122,8 +115,7 @@ fn reverse_range_equals_the_reversed_forward_range() {
         storage.commit(&batch(puts.collect())).unwrap();
         expected.extend(sorts.iter().map(|sort| key(sort).as_bytes().clone()));
         if flushes {
-            let database = &store.database;
-            flusher::flush(database, &database.family(CfName::Partition(ZERO)).unwrap(), true);
+            flush(&store);
         }
         for limit in [7, 1_000] {
             let all = |storage: &mut ShardStorage<'_>, reverse: bool| {
@@ -154,10 +146,8 @@ fn reverse_range_equals_the_reversed_forward_range() {
 
 #[test]
 fn page_limit_ignores_tombstones_and_always_admits_one_row() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (_temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let rows = [("a", None), ("b", Some("x")), ("c", None), ("d", Some("large")), ("e", Some("y")), ("f", None)];
     storage.commit(&batch(rows.map(|(sort, value)| put(0, &key(sort), &record(sort, value))).to_vec())).unwrap();
@@ -209,9 +199,8 @@ fn index_replaces_unwanted_records_without_changing_the_page() {
         put(0, &key(&sort), &record(&sort, value))
     });
     let rows: Vec<Mutation> = rows.collect();
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    store.shard_handle(callbacks().0).storage().commit(&indexed_batch(rows.clone())).unwrap();
+    let (_temp_dir, store) = temp_store();
+    commit_batch(&store, &indexed_batch(rows.clone()));
     let plain_rows = rows.into_iter().flat_map(|row| {
         [DigestCodec::default().encode(ZERO, &ListedItem::of(row.key.clone(), row.value.as_ref().unwrap())), row]
     });
@@ -244,8 +233,7 @@ fn index_replaces_unwanted_records_without_changing_the_page() {
 /// The rows change between the reads, so the cached seek points are often stale.
 #[test]
 fn reverse_pages_of_random_binary_keys_match_a_sorted_map() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     storage.commit(&batch(neighbor_keys())).unwrap();
@@ -287,8 +275,7 @@ fn reverse_pages_of_random_binary_keys_match_a_sorted_map() {
 fn reverse_range_searches_once_and_then_costs_like_a_forward_one() {
     const ROWS: u64 = 20_000;
     for is_flushed in [false, true] {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let store = open(temp_dir.path(), Durability::Os);
+        let (_temp_dir, store) = temp_store();
         let shard_handle = store.shard_handle(callbacks().0);
         let mut storage = shard_handle.storage();
         let value = record("", Some("v"));
@@ -316,8 +303,7 @@ fn reverse_range_searches_once_and_then_costs_like_a_forward_one() {
 #[test]
 fn range_from_a_cursor_does_not_visit_earlier_tombstones() {
     const CONSUMED: u64 = 4000;
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     let job = |n: u64| key(&format!("{n:05}"));
@@ -345,8 +331,7 @@ fn range_from_a_cursor_does_not_visit_earlier_tombstones() {
 #[ignore = "manual: a benchmark"]
 fn cost_of_a_range() {
     for thousands in [5, 1000] {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let store = open(temp_dir.path(), Durability::Os);
+        let (_temp_dir, store) = temp_store();
         let shard_handle = store.shard_handle(callbacks().0);
         let mut storage = shard_handle.storage();
         let value = record("", Some(&"v".repeat(100)));
@@ -371,8 +356,7 @@ fn cost_of_a_range() {
 
 #[test]
 fn grouped_range_seeks_past_the_first_value_of_each_group() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     storage.commit(&batch(neighbor_keys())).unwrap();
@@ -384,7 +368,7 @@ fn grouped_range_seeks_past_the_first_value_of_each_group() {
         let puts = sorts.map(|sort| put(0, &key(&sort), &record(&sort, (!sort.ends_with('0')).then_some("value"))));
         storage.commit(&batch(puts.collect())).unwrap();
         if flushes {
-            flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
+            flush(&store);
         }
         let (page, cost) = read_with_cost(&store, &grouped);
         assert_eq!(page.rows().map(|row| row.key).collect::<Vec<_>>(), expected);

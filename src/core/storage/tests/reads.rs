@@ -1,22 +1,17 @@
 //! Tests of disk reads, scans and reads of corrupt data.
 
-use std::fs;
-use std::path::PathBuf;
 use std::sync::Mutex;
 
 use quorate_protocol::replica::{
-    DueIndex, ItemRange, Lookup, PartitionImage, Placeholder, ReadError, ReadId, ScanPage, ScanRange, ScrubRange,
-    Storage,
+    DueIndex, ItemRange, PartitionImage, Placeholder, ReadError, ScanPage, ScanRange, ScrubRange,
 };
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::*;
-use crate::column_family::CfName;
+use crate::flusher;
 use crate::read_pool::JOBS_MAX;
 use crate::scan::{SORTED_ENTRIES_MAX, SORTED_ENTRIES_PER_TICK};
-use crate::{ShardStorage, flusher};
 
-const ZERO: PartitionId = PartitionId::new(0);
 /// A number of items whose rows are too many to be sorted twice in a row.
 const MANY_ITEMS: u64 = SORTED_ENTRIES_MAX / 2;
 
@@ -51,8 +46,7 @@ fn scan(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, range: ScanRan
 
 #[test]
 fn read_after_commit_completes_immediately() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     let key = item_key("t", 1, b"");
@@ -67,8 +61,7 @@ fn reads_after_cache_invalidation_see_the_stored_record() {
     let temp_dir = tempfile::tempdir().unwrap();
     let key = close_with_200_items(temp_dir.path()).pop().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     storage.commit(&batch(vec![put(0, &key, b"newer")])).unwrap();
     assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"newer"[..]));
@@ -88,8 +81,7 @@ fn cache_miss_uses_the_read_pool_and_fills_the_cache() {
     let key = close_with_200_items(temp_dir.path()).pop().unwrap();
     let value = random_bytes(199, 1024);
     let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     assert_eq!(storage.read(ReadId::new(1), ZERO, &key), Lookup::Pending);
     let found = Event::Completed(ReadCompletion::Read { id: ReadId::new(1), result: Ok(Some(value.clone().into())) });
@@ -105,8 +97,7 @@ fn corrupt_table_file_is_an_error_and_never_absent() {
     corrupt_largest_table(temp_dir.path(), 100_000);
 
     let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     // Read twice, because the first pass must not cache anything that hides the corruption.
     for _ in 0..2 {
@@ -146,10 +137,8 @@ fn corrupt_format_record_of_a_partition_does_not_prevent_opening() {
 fn close_with_200_items(temp_dir: &Path) -> Vec<ItemKey> {
     let keys: Vec<_> = (0..200).map(|n| item_key("t", n, b"")).collect();
     let store = open(temp_dir, Durability::Os);
-    let shard_handle = store.shard_handle(callbacks().0);
     let puts = keys.iter().zip(0..).map(|(key, n)| put(0, key, &random_bytes(n, 1024))).collect();
-    shard_handle.storage().commit(&indexed_batch(puts)).unwrap();
-    drop(shard_handle);
+    commit_batch(&store, &indexed_batch(puts));
     store.close().unwrap();
     keys
 }
@@ -172,10 +161,8 @@ fn largest_table(temp_dir: &Path) -> PathBuf {
 
 #[test]
 fn scan_of_a_small_table_does_not_sort_the_memtable() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (_temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     // The table has rows in two files and in the memtable, which also deletes a row of each file.
     let row = |hash| put(0, &item_key("rare", hash, b""), b"");
@@ -218,8 +205,7 @@ fn key_with_many_sort_keys_is_read_and_scanned_in_order() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = Store::open(StoreOptions { item_cache_bytes: 0, ..options(temp_dir.path(), Durability::Os) }).unwrap();
     let store = store.create_partitions(&[ZERO]).unwrap();
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let wide = |n: u64| item_key("t", 7, &(n * 7919 % 1000).to_be_bytes());
     let other = |n: u64| item_key("t", 1000 * n, b"");
@@ -247,10 +233,8 @@ fn key_with_many_sort_keys_is_read_and_scanned_in_order() {
 /// Regression test: every scan of a partition with large objects flushed a table file with a single chunk.
 #[test]
 fn scan_flushes_a_memtable_by_entry_count_not_by_size() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (_temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let unflushed = || store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     let all = || ScanRange::new(Bytes::new(), None, usize::MAX);
@@ -273,10 +257,8 @@ fn scan_flushes_a_memtable_by_entry_count_not_by_size() {
 /// background job that scanned a partition every few seconds flushed it every minute.
 #[test]
 fn memtable_is_flushed_by_a_burst_of_scans_but_not_by_occasional_ones() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (_temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let unflushed = || store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     storage.commit(&batch((0..1_000).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())).unwrap();
@@ -297,8 +279,7 @@ fn memtable_is_flushed_by_a_burst_of_scans_but_not_by_occasional_ones() {
 /// Regression test: each pass of the purger sorted the memtable, and every fourth flushed it.
 #[test]
 fn expiry_index_is_listed_in_order_without_a_flush() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     let row_key = |time: u64| DueIndex::Expiry.row_key(time << 20, item_key("t", time, b"").as_bytes());
@@ -321,10 +302,8 @@ fn expiry_index_is_listed_in_order_without_a_flush() {
 /// Regression test: a scan of a table with many written keys sorted the whole memtable, which also flushed it.
 #[test]
 fn scan_of_a_table_merges_its_unflushed_rows_without_sorting_the_memtable() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (_temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let unflushed = || store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     let mut expected = std::collections::BTreeMap::new();
@@ -371,10 +350,8 @@ fn partition_memtables_are_hashed_and_log_no_histogram() {
 /// slow down writes.
 #[test]
 fn scan_starts_no_flush_while_one_is_pending() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (temp_dir, store) = temp_store();
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let number = |property| store.database.int_property(CfName::Partition(ZERO), property);
     // Keep the first flush from finishing.
@@ -396,8 +373,7 @@ fn oversized_memtable_batch(from: u64) -> Batch {
 
 #[test]
 fn load_returns_the_untrimmed_recent_writes_log_in_sequence_order() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
+    let (_temp_dir, store) = temp_store();
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     assert_eq!(storage.load(ZERO), Ok(PartitionImage::default()));

@@ -13,8 +13,6 @@
 
 use std::hint::black_box;
 
-use quorate_protocol::replica::{ReadId, Storage};
-
 use super::*;
 
 /// Prints the mean time per call in nanoseconds, for the best of five rounds of `count` calls.
@@ -36,8 +34,7 @@ fn cost_of_reads_and_commits() {
     let large = StoreOptions { write_buffer_bytes: 256 << 20, ..options(temp_dir.path(), Durability::Sync) };
     let store = Store::open(large).unwrap().create_partitions(&partitions).unwrap();
     println!("with 64 empty partitions open: {}", resident_memory());
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
+    let (shard_handle, events) = shard_with_events(&store);
     let mut storage = shard_handle.storage();
     let keys: Vec<_> = (0..4096).map(|n| item_key("table", n << 40, b"")).collect();
     let spread = |n: u64| (u16::try_from(n % 64).unwrap(), &keys[usize::try_from(n % 4096).unwrap()]);

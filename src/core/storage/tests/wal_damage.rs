@@ -1,15 +1,11 @@
 //! Recovery from a write-ahead log that was corrupted while the node was down.
 
-use std::fs;
-
 use super::*;
-use crate::OpenError;
-use crate::column_family::CfName;
 use crate::sync_watermark::WATERMARK_FILE;
 
 fn commit(store: &Store, partition: u16, value: &str) {
     let mutation = put(partition, &item_key("t", 0, value.as_bytes()), value.as_bytes());
-    store.shard_handle(callbacks().0).storage().commit(&batch(vec![mutation])).unwrap();
+    commit_batch(store, &batch(vec![mutation]));
 }
 
 /// Returns a booted store with two fsynced commits and an unsynced one.
@@ -145,7 +141,7 @@ fn replay_stops_at_a_corrupt_record_even_if_a_table_file_cannot_be_opened() {
     let store = written_store(dir.path());
     // RocksDB resumes at the next block of 32 KiB.
     let padding = put(0, &item_key("t", 1, b""), &vec![0; 40_000]);
-    store.shard_handle(callbacks().0).storage().commit(&batch(vec![padding])).unwrap();
+    commit_batch(&store, &batch(vec![padding]));
     commit(&store, 0, "later");
     store.database.sync().unwrap();
     let table = corruption::newest_table(&store, "p0001");
