@@ -152,6 +152,27 @@ fn parallel_map<Job: Sync, Output: Send>(jobs: &[Job], work: impl Fn(&Job) -> Ou
     done.into_iter().map(|(_, result)| result).collect()
 }
 
+/// Runs `seeds` in parallel, asserts that they pass, and returns their reports in order.
+fn run_passing(seeds: impl IntoIterator<Item = u64>, overrides: &Overrides) -> Vec<RunReport> {
+    let reports = parallel_map(&Vec::from_iter(seeds), |seed| run(*seed, overrides));
+    for report in &reports {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+    }
+    reports
+}
+
+fn total(reports: &[RunReport]) -> SimStats {
+    let mut stats = SimStats::default();
+    for report in reports {
+        stats.add(&report.stats);
+    }
+    stats
+}
+
+fn assert_deterministic(report: &RunReport) {
+    assert_eq!(run(report.options.seed, &report.overrides).hash, report.hash, "the run is not deterministic");
+}
+
 /// Asserts that all seeds pass, and prints their range.
 fn assert_all_pass(description: &str, seeds: std::ops::Range<u64>) {
     println!("{description} seeds {}..{} on commit {COMMIT}", seeds.start, seeds.end);
@@ -213,14 +234,9 @@ fn source_hash() -> u64 {
 fn layout_changes_with_one_fault_kind_cause_no_violation() {
     for other in [Fault::Partition, Fault::Crash, Fault::RestoreBackup, Fault::ClusterPowerLoss, Fault::LoseDisk] {
         let overrides = Overrides { faults: Some(FaultSet::of(&[Fault::ChangeLayout, other])), ..Overrides::default() };
-        let seeds: Vec<u64> = (0..60).collect();
-        let runs = parallel_map(&seeds, |seed| run(*seed, &overrides));
-        let layouts: u64 = runs.iter().map(|report| report.stats.layouts).sum();
+        let layouts = total(&run_passing(0..60, &overrides)).layouts;
         println!("{other:?}: {layouts} layouts");
         assert!(layouts > 200, "{other:?}: only {layouts} layouts");
-        for report in runs {
-            assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        }
     }
 }
 
@@ -228,8 +244,7 @@ fn layout_changes_with_one_fault_kind_cause_no_violation() {
 #[ignore = "check"]
 fn i37_recurring_pauses_delay_no_request_through_another_node() {
     let overrides = Overrides { faults: Some(FaultSet::of(&[Fault::RecurringPause])), ..Overrides::default() };
-    for report in parallel_map(&[0, 1, 2, 18], |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+    for report in run_passing([0, 1, 2, 18], &overrides) {
         assert!(report.options.load.checks_latency && report.stats.puts > 500, "{:?}", report.stats);
     }
 }
@@ -239,11 +254,7 @@ fn i37_recurring_pauses_delay_no_request_through_another_node() {
 fn i35_chunk_files_survive_crashes_damage_and_moves() {
     let faults = "Crash,PowerLoss,CorruptValue,ReadErrors,DiskFull,ChangeLayout".parse().ok();
     let overrides = Overrides { nodes: Some(4), faults, chunk_files: true, ..Overrides::default() };
-    let mut stats = SimStats::default();
-    for report in parallel_map(&(0..20).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        stats.add(&report.stats);
-    }
+    let stats = total(&run_passing(0..20, &overrides));
     assert!(stats.files_written_max > 100 && stats.files_orphaned_max > 0 && stats.files_corrupt_max > 0, "{stats:?}");
 }
 
@@ -252,11 +263,7 @@ fn i35_chunk_files_survive_crashes_damage_and_moves() {
 fn members_find_each_other_after_address_changes() {
     let faults = Some(FaultSet::of(&[Fault::ChangeAddress, Fault::Partition, Fault::LoseDisk]));
     let overrides = Overrides { nodes: Some(5), faults, ..Overrides::default() };
-    let runs = parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides));
-    assert!(runs.iter().map(|report| report.stats.address_changes).sum::<u64>() > 200);
-    for report in runs {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-    }
+    assert!(total(&run_passing(0..30, &overrides)).address_changes > 200);
 }
 
 #[test]
@@ -264,11 +271,7 @@ fn members_find_each_other_after_address_changes() {
 fn i22_upgrades_and_rollbacks_cause_no_violation() {
     let faults = Some(FaultSet::of(&[Fault::RollBack, Fault::Crash, Fault::Partition, Fault::ChangeLayout]));
     let overrides = Overrides { nodes: Some(4), faults, ..Overrides::default() };
-    let mut stats = SimStats::default();
-    for report in parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        stats.add(&report.stats);
-    }
+    let stats = total(&run_passing(0..30, &overrides));
     assert!(stats.rollbacks > 10 && stats.formats_enabled > 10, "{stats:?}");
 }
 
@@ -276,8 +279,7 @@ fn i22_upgrades_and_rollbacks_cause_no_violation() {
 fn assert_sites_pass(scenario: SiteScenario, seeds: std::ops::Range<u64>) -> SimStats {
     let overrides = Overrides { sites: Some(scenario), ..Overrides::default() };
     let mut stats = SimStats::default();
-    for report in parallel_map(&seeds.collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+    for report in run_passing(seeds, &overrides) {
         println!("seed {}: {:?}", report.options.seed, report.stats.sites);
         stats.add(&report.stats);
     }
@@ -340,8 +342,7 @@ fn regression_seeds_find_no_violation() {
 #[ignore = "check"]
 fn receipt_for_a_replaced_attempt_loses_no_write() {
     let faults = FaultSet::of(&[Fault::CloneNode, Fault::Replay, Fault::LosePurgeGossip, Fault::RestoreLoop]);
-    let report = run(112, &Overrides { nodes: Some(6), faults: Some(faults), ..Overrides::default() });
-    assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+    run_passing([112], &Overrides { nodes: Some(6), faults: Some(faults), ..Overrides::default() });
 }
 
 /// The only surviving owner was in a pending set that was not the newest, and no node could continue the move.
@@ -349,10 +350,7 @@ fn receipt_for_a_replaced_attempt_loses_no_write() {
 #[ignore = "check"]
 fn move_continues_after_the_current_and_the_newest_owners_are_lost() {
     let faults = "AcceptLoss,ChangeLayout,LoseDisk,RestoreBackup,CorruptValue,Partition".parse().ok();
-    for seed in [240, 384] {
-        let report = run(seed, &Overrides { nodes: Some(7), faults, ..Overrides::default() });
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-    }
+    run_passing([240, 384], &Overrides { nodes: Some(7), faults, ..Overrides::default() });
 }
 
 #[test]
@@ -367,8 +365,7 @@ fn register_regression_seeds_find_no_violation() {
     ];
     for (seed, description) in seeds {
         println!("seed {seed}: {description}");
-        let report = run(seed, &Overrides { registers: true, ..Overrides::default() });
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        run_passing([seed], &Overrides { registers: true, ..Overrides::default() });
     }
 }
 
@@ -379,8 +376,7 @@ fn long_regression_seeds_find_no_violation() {
     for (seed, operations, description) in LONG_REGRESSION_SEEDS {
         println!("seed {seed} with {operations} operations: {description}");
         let overrides = Overrides { nodes: Some(5), operations: Some(*operations), ..Overrides::default() };
-        let report = run(*seed, &overrides);
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        run_passing([*seed], &overrides);
     }
 }
 
@@ -476,12 +472,7 @@ fn first_seeds_cover_each_feature() {
 /// Runs seeds that have only register clients, asserts that they pass, and returns their combined stats.
 fn assert_registers_pass(seeds: std::ops::Range<u64>, faults: Option<FaultSet>) -> SimStats {
     let overrides = Overrides { registers: true, faults, ..Overrides::default() };
-    let mut stats = SimStats::default();
-    for report in parallel_map(&seeds.collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        stats.add(&report.stats);
-    }
-    stats
+    total(&run_passing(seeds, &overrides))
 }
 
 #[test]
@@ -512,11 +503,7 @@ fn i38_bad_blocks_on_all_nodes_lose_no_vote() {
 fn i39_running_nodes_recover_from_discarded_hints_and_feed_logs() {
     let faults = Some(FaultSet::of(&[Fault::BadBlocks, Fault::Partition]));
     let overrides = Overrides { nodes: Some(5), faults, watchers: Some(2), ..Overrides::default() };
-    let mut stats = SimStats::default();
-    for report in parallel_map(&(0..20).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        stats.add(&report.stats);
-    }
+    let stats = total(&run_passing(0..20, &overrides));
     assert!(stats.hint_discards > 0 && stats.feed_discards > 0, "{stats:?}");
 }
 
@@ -525,12 +512,8 @@ fn i39_running_nodes_recover_from_discarded_hints_and_feed_logs() {
 fn i39_operator_who_obeys_the_stop_check_costs_no_quorum() {
     let faults = "BadBlocks,LoseDisk,Crash,PowerLoss,ChangeLayout".parse().ok();
     let overrides = Overrides { faults, ..Overrides::default() };
-    let mut stats = SimStats::default();
     // In seed 172, the checker took the replacement of an unreadable file by its tombstone for a removal.
-    for report in parallel_map(&(160..180).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        stats.add(&report.stats);
-    }
+    let stats = total(&run_passing(160..180, &overrides));
     assert!(stats.stops_allowed > 0 && stats.stops_refused > 0, "{stats:?}");
 }
 
@@ -560,10 +543,10 @@ fn corrupt_register_is_repaired_from_owners_that_lost_power() {
 #[ignore = "check"]
 fn corrupt_register_does_not_block_a_move_after_an_accepted_loss() {
     let faults = "ChangeLayout,PowerLoss,CloneNode,AcceptLoss,CorruptValue".parse().ok();
-    for seed in 1_798_412_497_230..1_798_412_497_265 {
-        let report = run(seed, &Overrides { nodes: Some(6), faults, registers: true, ..Overrides::default() });
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-    }
+    run_passing(
+        1_798_412_497_230..1_798_412_497_265,
+        &Overrides { nodes: Some(6), faults, registers: true, ..Overrides::default() },
+    );
 }
 
 #[test]
@@ -579,14 +562,9 @@ fn layout_changes_with_one_fault_kind_keep_registers_linearizable() {
 #[ignore = "check"]
 fn data_models_keep_their_guarantees_and_cover_each_feature() {
     let overrides = Overrides { models: true, ..Overrides::default() };
-    let mut stats = SimStats::default();
-    for report in parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        if report.options.seed < 5 {
-            assert_eq!(run(report.options.seed, &overrides).hash, report.hash, "the run is not deterministic");
-        }
-        stats.add(&report.stats);
-    }
+    let reports = run_passing(0..30, &overrides);
+    reports[..5].iter().for_each(assert_deterministic);
+    let stats = total(&reports);
     assert!(stats.model_calls.iter().all(|calls| *calls > 50), "{stats:?}");
     assert!(stats.patches > 100 && stats.model_client_crashes > 10 && stats.feed.lock_wakeups > 50, "{stats:?}");
     assert!(stats.model_histories_cut_short * 4 < stats.model_histories, "{stats:?}");
@@ -596,15 +574,9 @@ fn data_models_keep_their_guarantees_and_cover_each_feature() {
 /// Asserts that the first `seeds` seeds of a scenario pass, and returns the sum of their counters.
 fn assert_dynamodb_passes(scenario: DynamoDbScenario, seeds: u64) -> DynamoDbStats {
     let overrides = Overrides { dynamodb: true, dynamodb_scenario: Some(scenario), ..Overrides::default() };
-    let mut stats = SimStats::default();
-    for report in parallel_map(&(0..seeds).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        if report.options.seed == 0 {
-            assert_eq!(run(0, &overrides).hash, report.hash, "the run is not deterministic");
-        }
-        stats.add(&report.stats);
-    }
-    stats.dynamodb
+    let reports = run_passing(0..seeds, &overrides);
+    assert_deterministic(&reports[0]);
+    total(&reports).dynamodb
 }
 
 #[test]
@@ -644,16 +616,11 @@ fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
 #[ignore = "check"]
 fn i43_i44_snapshots_are_one_instant_under_faults() {
     let overrides = Overrides { snapshots: true, ..Overrides::default() };
-    let reports = parallel_map(&(0..40).collect::<Vec<_>>(), |seed| run(*seed, &overrides));
-    assert_eq!(run(0, &overrides).hash, reports[0].hash, "the run is not deterministic");
-    let mut stats = SimStats::default();
-    for report in &reports {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        stats.add(&report.stats);
-    }
+    let reports = run_passing(0..40, &overrides);
+    assert_deterministic(&reports[0]);
     // One backup of each run follows the end of the faults.
     let runs = reports.iter().filter(|report| report.stats.backups.checked > 1).count();
-    let stats = stats.backups;
+    let stats = total(&reports).backups;
     assert!(runs > 20 && stats.checked > 200 && stats.failed_attempts > 20, "{runs} runs, {stats:?}");
     assert!(stats.reused_items > 1_000 && stats.objects > 20 && stats.totals > 5, "{stats:?}");
 }
@@ -662,14 +629,9 @@ fn i43_i44_snapshots_are_one_instant_under_faults() {
 #[ignore = "check"]
 fn i46_versions_are_kept_under_faults() {
     let overrides = Overrides { versions: true, ..Overrides::default() };
-    let reports = parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides));
-    assert_eq!(run(0, &overrides).hash, reports[0].hash, "the run is not deterministic");
-    let mut stats = SimStats::default();
-    for report in &reports {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        stats.add(&report.stats);
-    }
-    let stats = stats.versions;
+    let reports = run_passing(0..30, &overrides);
+    assert_deterministic(&reports[0]);
+    let stats = total(&reports).versions;
     assert!(stats.added > 500 && stats.removed > 500 && stats.reads > 2_000, "{stats:?}");
     let features =
         [stats.unversioned, stats.tagged, stats.refused, stats.unknown, stats.retried, stats.expired, stats.saved];
@@ -681,24 +643,16 @@ fn i46_versions_are_kept_under_faults() {
 #[ignore = "check"]
 fn i42_jobs_progress_while_their_first_owner_is_impaired() {
     let overrides = Overrides { bug: Some(SimBug::NoStandby), control: true, ..Overrides::default() };
-    for report in parallel_map(&[0, 1, 2, 3, 4], |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-    }
+    run_passing([0, 1, 2, 3, 4], &overrides);
 }
 
 #[test]
 #[ignore = "check"]
 fn i33_watchers_skip_nothing_under_faults() {
     let overrides = Overrides { watchers: Some(3), nodes: Some(5), ..Overrides::default() };
-    let mut stats = SimStats::default();
-    for report in parallel_map(&(0..40).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        if report.options.seed == 0 {
-            assert_eq!(run(0, &overrides).hash, report.hash, "the run is not deterministic");
-        }
-        stats.add(&report.stats);
-    }
-    let stats = stats.feed;
+    let reports = run_passing(0..40, &overrides);
+    assert_deterministic(&reports[0]);
+    let stats = total(&reports).feed;
     assert!(stats.changes > 2_000 && stats.audited_items > 500 && stats.resumptions > 30, "{stats:?}");
     assert!(stats.lag_checks > 2_000, "{stats:?}");
     assert!(stats.expiries > 5 && stats.survived_losses > 5 && stats.outages > 0, "{stats:?}");
@@ -710,8 +664,7 @@ fn i3_late_attempts_of_http_clients_undo_no_write() {
     let mut stats = SimStats::default();
     for models in [false, true] {
         let overrides = Overrides { retries: true, models, ..Overrides::default() };
-        for report in parallel_map(&(0..50).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-            assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        for report in run_passing(0..50, &overrides) {
             stats.add(&report.stats);
         }
     }
@@ -734,10 +687,8 @@ fn excused_seed_fails_without_excuses() {
 #[test]
 #[ignore = "check"]
 fn concurrent_cells_are_all_kept() {
-    for seed in [38, 150, 189] {
-        let report = run(seed, &Overrides { models: true, ..Overrides::default() });
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        assert_eq!(report.stats.excuses[Excuse::CellCollision as usize], 0, "seed {seed}");
+    for report in run_passing([38, 150, 189], &Overrides { models: true, ..Overrides::default() }) {
+        assert_eq!(report.stats.excuses[Excuse::CellCollision as usize], 0, "seed {}", report.options.seed);
     }
 }
 
@@ -1182,12 +1133,8 @@ fn large_clusters_grow_at_constant_cost_per_node() {
 #[ignore = "check"]
 fn i10_h14_healing_and_changes_of_n_cause_no_violation() {
     let overrides = Overrides { healing: true, ..Overrides::default() };
-    let mut stats = SimStats::default();
     // In the last seed, a new pin got only the rest of the time for which an older one had kept its partition.
-    for report in parallel_map(&(0..20).chain([1_798_848_338_523]).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        stats.add(&report.stats);
-    }
+    let stats = total(&run_passing((0..20).chain([1_798_848_338_523]), &overrides));
     assert!(stats.automatic_layouts > 10 && stats.replica_changes > 10 && stats.healed_deaths > 2, "{stats:?}");
 }
 
@@ -1197,11 +1144,7 @@ fn i45_out_nodes_return_at_every_stage_without_a_violation() {
     // The scenario of this bug has only long outages.
     let bug = Some(SimBug::Purge(PurgeBug::ReturnAfterWriteOff));
     let overrides = Overrides { bug, control: true, ..Overrides::default() };
-    let mut stats = SimStats::default();
-    for report in parallel_map(&(0..12).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
-        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        stats.add(&report.stats);
-    }
+    let stats = total(&run_passing(0..12, &overrides));
     assert!(!stats.outage_ends.contains(&0) && stats.discards > 5 && stats.purges_without_dead > 5, "{stats:?}");
 }
 
