@@ -2,8 +2,8 @@
 //!
 //! Where possible, a bug is implemented in the simulator's models of the network, the disk and process startup, so that
 //! the code under test is the code that ships. The others need a hook in that code ([`InjectedBug`],
-//! `Layout::with_two_copies_on_one_node`). `tests/sim/tests/main.rs` asserts that a checker detects each bug, or names
-//! the unit test that covers it instead.
+//! `Layout::with_two_copies_on_one_node`). `bug_seeds` gives a seed on which a checker detects each bug, or names the
+//! unit test that covers it instead.
 
 use core::fmt;
 
@@ -13,6 +13,8 @@ use quorate_model::objects::VersionBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
+
+use crate::bug_seeds::{INJECTED_BUGS, UNDETECTED_BUGS};
 
 /// A deliberate bug that the simulator injects to prove that a checker detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,106 +156,9 @@ pub enum SimBug {
 }
 
 impl SimBug {
-    /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 56] = [
-        Self::IgnoreWalCorruption,
-        Self::ReuseActor,
-        Self::NewIdOnRetry,
-        Self::RepeatEveryWrite,
-        Self::ErrorAsAbsent,
-        Self::TrustLostDisk,
-        Self::AcceptUnknownEpochs,
-        Self::AssumeSyncDurability,
-        Self::IgnoreCopiedDisk,
-        Self::ChecksumCorruptValue,
-        Self::RetrySync,
-        Self::AckWithoutStoring,
-        Self::DropCommits,
-        Self::AckBeforeCommit,
-        Self::AckBeforeFsync,
-        Self::SkipWriteBack,
-        Self::PanicOnGarbage,
-        Self::ReplicaMintsDot,
-        Self::ColocateReplicas,
-        Self::SendNewVersionOnly,
-        Self::DropContextOnMerge,
-        Self::DropReplies,
-        Self::WriteWrongPartition,
-        Self::LoseHint,
-        Self::CountHintsAsOwners,
-        Self::SkipTreeLeaf,
-        Self::UseStaleTree,
-        Self::KeepStaleHeader,
-        Self::IgnoreQueueTime,
-        Self::NeverProbeUnreachable,
-        Self::RepeatGossip,
-        Self::HideRecoveredPeers,
-        Self::SkipRevisionBump,
-        Self::ExpireAnyRevision,
-        Self::NoStandby,
-        Self::NewCallerOnRetry,
-        Self::NewCellOnRetry,
-        Self::PatchAsOverwrite,
-        Self::KeepRemovedValue,
-        Self::KeepDeletedCell,
-        Self::IgnoreExistingCells,
-        Self::UpdateAnyRevision,
-        Self::LockAnyRevision,
-        Self::AnnounceAddressOnce,
-        Self::WriteNewFormatEarly,
-        Self::EnableBeforeAllPrepared,
-        Self::SkipFormatGate,
-        Self::ScanOmitsDisputed,
-        Self::CommitBeforeFileFsync,
-        Self::IgnoreDistance,
-        Self::QueueLateFrames,
-        Self::ReadOneHolder,
-        Self::DropAllIntents,
-        Self::ReuseListedItems,
-        Self::MergeOutNodes,
-        Self::NumberLayoutsAlike,
-    ];
-
     /// Returns all bugs that can be injected.
     pub fn all() -> impl Iterator<Item = Self> {
-        let purge_bugs = [
-            PurgeBug::AdmitStaleDisk,
-            PurgeBug::SkipAdmission,
-            PurgeBug::IgnoreDisturbances,
-            PurgeBug::ExcuseSeveral,
-            PurgeBug::ExcuseAfterLoss,
-            PurgeBug::EnterWhileExcused,
-            PurgeBug::AdvanceWhileExcused,
-            PurgeBug::ExcuseQuietly,
-            PurgeBug::DiscardBeforeWriteOff,
-            PurgeBug::ReturnAfterWriteOff,
-            PurgeBug::AdmitByOneMember,
-            PurgeBug::KeepOwnExcused,
-        ];
-        let join_bugs = [
-            JoinBug::MatchReceiptByBytes,
-            JoinBug::KeepNewerDuplicates,
-            JoinBug::TombstoneAlwaysWins,
-            JoinBug::LatestExpiryWins,
-            JoinBug::KnownDotHidesTouch,
-        ];
-        let in_protocol = purge_bugs.map(Self::Purge).into_iter().chain(join_bugs.map(Self::Join));
-        let in_dynamodb = DynamoDbBug::ALL.iter().copied().map(Self::DynamoDb);
-        let in_feed = [
-            FeedBug::OneReadPerEntry,
-            FeedBug::NoExpiry,
-            FeedBug::LossForgottenEarly,
-            FeedBug::UnseenNodesNotCounted,
-            FeedBug::LagOfFastestNode,
-            FeedBug::LagIgnoresOpenEntries,
-        ];
-        Self::HARNESS_BUGS
-            .into_iter()
-            .chain(InjectedBug::ALL.map(Self::Shard))
-            .chain(in_protocol)
-            .chain(in_dynamodb)
-            .chain(in_feed.map(Self::Feed))
-            .chain(VersionBug::ALL.map(Self::Version))
+        INJECTED_BUGS.iter().map(|(bug, ..)| *bug).chain(UNDETECTED_BUGS.iter().map(|(bug, _)| *bug))
     }
 
     /// Returns the bug to inject into the shards, if this is a shard bug.

@@ -48,7 +48,7 @@
 //! | `disk`, `boot_record` | The disk model, and the record from which a restarted process detects data loss |
 //! | `event`, `event_queue`, `input` | Events, their queue, and the inputs of a shard |
 //! | `options`, `delayed_attempts`, `strict_tables`, `rng` | Options derived from the seed, and random streams |
-//! | `bugs`, `scenarios`, `recheck_script` | Injected bugs, and the settings that expose each of them |
+//! | `bugs`, `bug_seeds`, `scenarios`, `recheck_script` | Injected bugs, and the seeds and settings that expose them |
 //! | `report`, `trace` | The result of a run, and its event trace |
 //! | [`detector`] | A separate simulation of failure detectors only, with thousands of nodes |
 //! | [`scale`] | Measurement of the cost of a layout change in a large cluster |
@@ -56,6 +56,7 @@
 mod addresses;
 mod bad_blocks;
 mod boot_record;
+mod bug_seeds;
 mod bugs;
 pub mod checkers;
 mod chunk_files;
@@ -95,6 +96,7 @@ mod upgrades;
 mod workload;
 mod write_offs;
 
+pub use bug_seeds::{INJECTED_BUGS, UNDETECTED_BUGS};
 pub use bugs::SimBug;
 pub use checkers::excuses::Excuse;
 pub use checkers::versions::VersionStats;

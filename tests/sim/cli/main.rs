@@ -117,7 +117,7 @@ struct SimArgs {
     /// Also fail on results that a documented limit explains. They are otherwise only counted.
     #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
-    /// Inject a deliberate bug that the checkers should detect. The names are listed in tests/sim/bugs.rs.
+    /// Inject a deliberate bug that the checkers should detect. The names are listed in `tests/sim/bug_seeds.rs`.
     #[arg(long = "inject-bug", value_name = "NAME", value_parser = parse_bug)]
     bug: Option<SimBug>,
     /// Run the scenario of --inject-bug without the bug. This control run must pass.

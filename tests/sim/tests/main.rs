@@ -8,6 +8,7 @@
 
 mod detector;
 
+use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::num::NonZeroUsize;
 use std::path::Path;
@@ -16,16 +17,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 use std::{fs, thread};
 
-use quorate_dynamodb::InjectedBug as DynamoDbBug;
-use quorate_model::feed::FeedBug;
-use quorate_model::objects::VersionBug;
 use quorate_protocol::purge::PurgeBug;
-use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
 use quorate_sim::scale::{GrowthCost, measure_growth, measure_healing};
 use quorate_sim::{
-    Checker, DynamoDbScenario, DynamoDbStats, Excuse, Fault, FaultSet, Overrides, RequestCoverage, RunReport, SimBug,
-    SimOptions, SimStats, SiteScenario, run,
+    Checker, DynamoDbScenario, DynamoDbStats, Excuse, Fault, FaultSet, INJECTED_BUGS, Overrides, RequestCoverage,
+    RunReport, SimBug, SimOptions, SimStats, SiteScenario, run,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -703,297 +700,6 @@ fn object_gc_deletes_only_unreferenced_chunks() {
     assert!(collected.iter().filter(|chunks| **chunks > 0).count() > 5, "{collected:?}");
 }
 
-/// Each injected bug, the checkers that must detect it, a pinned seed on which one of them does, and a search bound.
-///
-/// A protocol change alters the runs. If the pinned seed then misses its bug, the test searches the seeds below the
-/// bound and prints the one to pin instead. The bound is several times what a search has needed.
-const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
-    (SimBug::ReuseActor, &[Checker::Siblings, Checker::Bounds], 47, 1_000),
-    (SimBug::NewIdOnRetry, &[Checker::Siblings], 0, 60),
-    (
-        SimBug::ErrorAsAbsent,
-        &[Checker::AckedWrites, Checker::Sessions, Checker::Siblings, Checker::Durability],
-        27,
-        200,
-    ),
-    (SimBug::TrustLostDisk, &[Checker::AckedWrites, Checker::Sessions], 8, 400),
-    (SimBug::AssumeSyncDurability, &[Checker::AckedWrites, Checker::Sessions], 30, 800),
-    (SimBug::IgnoreCopiedDisk, &[Checker::AckedWrites, Checker::Sessions], 200, 800),
-    (SimBug::Shard(InjectedBug::BypassLatch), &[Checker::AckedWrites, Checker::Siblings], 5, 60),
-    (SimBug::Shard(InjectedBug::KeepActorAfterRecordLoss), &[Checker::Siblings, Checker::AckedWrites], 22, 800),
-    (SimBug::Shard(InjectedBug::VerifyBeforeFsync), &[Checker::Durability], 0, 60),
-    (SimBug::ChecksumCorruptValue, &[Checker::Siblings], 25, 400),
-    (SimBug::RetrySync, &[Checker::Durability], 5, 400),
-    (SimBug::AckWithoutStoring, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 0, 60),
-    (SimBug::DropCommits, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 0, 60),
-    (SimBug::AckBeforeCommit, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 6, 60),
-    (SimBug::AckBeforeFsync, &[Checker::Durability], 0, 60),
-    (SimBug::ReplicaMintsDot, &[Checker::Siblings], 0, 60),
-    (SimBug::ColocateReplicas, &[Checker::Owners], 0, 60),
-    (SimBug::SkipWriteBack, &[Checker::Sessions], 5, 1_000),
-    (SimBug::PanicOnGarbage, &[Checker::Bounds], 1, 60),
-    (SimBug::SendNewVersionOnly, &[Checker::Siblings], 0, 60),
-    (SimBug::DropContextOnMerge, &[Checker::Siblings], 0, 60),
-    (SimBug::DropReplies, &[Checker::Termination], 0, 60),
-    (SimBug::WriteWrongPartition, &[Checker::Owners], 0, 60),
-    (SimBug::LoseHint, &[Checker::AckedWrites, Checker::Durability], 17, 60),
-    (SimBug::CountHintsAsOwners, &[Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::IgnoreStrictTable), &[Checker::Durability], 0, 60),
-    (
-        SimBug::Shard(InjectedBug::KeepActorAfterHandoff),
-        &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds],
-        8,
-        800,
-    ),
-    (SimBug::Shard(InjectedBug::TrustDigestIndex), &[Checker::Convergence], 0, 60),
-    (SimBug::SkipTreeLeaf, &[Checker::Convergence], 0, 200),
-    (SimBug::UseStaleTree, &[Checker::Convergence], 0, 400),
-    (SimBug::Shard(InjectedBug::TreatHeaderAsItem), &[Checker::Siblings], 0, 400),
-    (SimBug::Shard(InjectedBug::DropSiblingValues), &[Checker::Siblings], 0, 60),
-    (SimBug::KeepStaleHeader, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 12, 60),
-    (SimBug::Shard(InjectedBug::OverwriteWithoutQuorum), &[Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::OmitEarlierAttempts), &[Checker::Siblings], 0, 400),
-    (SimBug::Shard(InjectedBug::ReplaceableWithContext), &[Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::ReplaceableWithoutQuorum), &[Checker::Siblings], 2, 60),
-    (SimBug::Shard(InjectedBug::CountDisconnectedAcks), &[Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
-    (SimBug::ExpireAnyRevision, &[Checker::AckedWrites], 0, 60),
-    (SimBug::NoStandby, &[Checker::Liveness], 0, 5),
-    (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 5, 60),
-    (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
-    (SimBug::Shard(InjectedBug::ScanKeepsFirstHash), &[Checker::AckedWrites], 0, 100),
-    (SimBug::Shard(InjectedBug::OmitDisputedTombstone), &[Checker::AckedWrites], 32, 100),
-    (SimBug::Shard(InjectedBug::CountUnequalSummary), &[Checker::AckedWrites], 8, 100),
-    (SimBug::Shard(InjectedBug::EmptyWithoutQuorum), &[Checker::Linearizability], 13, 200),
-    (SimBug::Shard(InjectedBug::KeepEmptyCopy), &[Checker::Linearizability], 0, 200),
-    (SimBug::Shard(InjectedBug::KeepTombstoneRun), &[Checker::Linearizability, Checker::AckedWrites], 1, 200),
-    (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
-    (SimBug::Shard(InjectedBug::GroupEndsAtTombstone), &[Checker::AckedWrites], 0, 100),
-    (SimBug::Shard(InjectedBug::GroupIgnoresPeerRows), &[Checker::AckedWrites], 30, 400),
-    (SimBug::QueueLateFrames, &[Checker::Congestion], 0, 10),
-    (SimBug::IgnoreDistance, &[Checker::Distance], 0, 10),
-    (SimBug::Shard(InjectedBug::TimeOutQueuedFrames), &[Checker::Congestion], 1, 10),
-    (SimBug::Shard(InjectedBug::HideBacklog), &[Checker::Congestion], 1, 10),
-    (SimBug::IgnoreQueueTime, &[Checker::Termination], 2, 60),
-    (SimBug::NeverProbeUnreachable, &[Checker::Detector], 227, 400),
-    (SimBug::AnnounceAddressOnce, &[Checker::Detector], 1, 100),
-    (SimBug::WriteNewFormatEarly, &[Checker::Formats], 0, 60),
-    (SimBug::EnableBeforeAllPrepared, &[Checker::Formats], 0, 60),
-    (SimBug::SkipFormatGate, &[Checker::Formats], 0, 60),
-    (SimBug::RepeatGossip, &[Checker::Detector], 0, 60),
-    (SimBug::HideRecoveredPeers, &[Checker::Convergence, Checker::Termination], 13, 200),
-    (SimBug::IgnoreWalCorruption, &[Checker::AckedWrites, Checker::Sessions, Checker::BlackBox], 6, 400),
-    (SimBug::Shard(InjectedBug::OmitReceipts), &[Checker::BlackBox], 0, 200),
-    (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::BlackBox], 10, 200),
-    (SimBug::Shard(InjectedBug::KeepContextStamps), &[Checker::Deletes], 2, 200),
-    // The rules for late attempts.
-    (SimBug::RepeatEveryWrite, &[Checker::BlackBox], 12, 200),
-    (SimBug::Shard(InjectedBug::StampUncheckedAtArrival), &[Checker::Siblings], 1, 60),
-    (SimBug::Shard(InjectedBug::StampCheckedWithIdTime), &[Checker::Siblings], 1, 60),
-    (SimBug::Shard(InjectedBug::StampAboveItem), &[Checker::Siblings], 3, 200),
-    (SimBug::Shard(InjectedBug::UncheckedFollowsAll), &[Checker::Siblings], 3, 200),
-    (SimBug::Shard(InjectedBug::WriteAlone), &[Checker::Siblings], 1, 60),
-    (SimBug::Shard(InjectedBug::KeepReceiptsOpen), &[Checker::Siblings], 1, 60),
-    (SimBug::Shard(InjectedBug::PatchClosesReceipts), &[Checker::Siblings], 1, 60),
-    (SimBug::Shard(InjectedBug::DropEveryDuplicate), &[Checker::Siblings], 2, 400),
-    (SimBug::Shard(InjectedBug::StampBelowPreRead), &[Checker::Records], 2, 200),
-    (SimBug::NewCallerOnRetry, &[Checker::Objects], 0, 60),
-    // Touches and restoring puts.
-    (SimBug::Shard(InjectedBug::TouchMintsDot), &[Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::TouchWithoutPreRead), &[Checker::BlackBox], 1, 100),
-    (SimBug::Join(JoinBug::TombstoneAlwaysWins), &[Checker::BlackBox, Checker::Durability], 17, 200),
-    (SimBug::Join(JoinBug::LatestExpiryWins), &[Checker::BlackBox, Checker::Durability], 0, 100),
-    (SimBug::Join(JoinBug::KnownDotHidesTouch), &[Checker::BlackBox, Checker::Durability], 0, 100),
-    (SimBug::Shard(InjectedBug::DeleteSkipsExpired), &[Checker::BlackBox], 0, 100),
-    (SimBug::Shard(InjectedBug::TouchBelowCut), &[Checker::Deletes], 3, 200),
-    (SimBug::Shard(InjectedBug::ExpiryBelowCut), &[Checker::Deletes], 0, 100),
-    (SimBug::Shard(InjectedBug::TouchLoggedByDots), &[Checker::Feed], 2, 100),
-    (SimBug::Shard(InjectedBug::StampRestoreAtArrival), &[Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::RestoreOverLiveVersions), &[Checker::Siblings], 0, 60),
-    // The eight rules of the purge horizon.
-    (SimBug::Shard(InjectedBug::StampBelowCut), &[Checker::Deletes], 0, 200),
-    (SimBug::Shard(InjectedBug::ReportUnrepaired), &[Checker::Deletes], 1, 200),
-    (SimBug::Shard(InjectedBug::ReportUndrained), &[Checker::Deletes], 0, 200),
-    (SimBug::Shard(InjectedBug::ResetHintEpoch), &[Checker::Deletes], 3, 200),
-    (SimBug::Shard(InjectedBug::AcceptOldFrames), &[Checker::Deletes], 0, 200),
-    (SimBug::Join(JoinBug::MatchReceiptByBytes), &[Checker::Siblings], 26, 200),
-    (SimBug::Join(JoinBug::KeepNewerDuplicates), &[Checker::Siblings], 6, 200),
-    (SimBug::Purge(PurgeBug::AdmitStaleDisk), &[Checker::Deletes], 0, 200),
-    (SimBug::Purge(PurgeBug::SkipAdmission), &[Checker::Deletes], 8, 200),
-    (SimBug::Purge(PurgeBug::IgnoreDisturbances), &[Checker::Deletes], 7, 200),
-    // Rebalancing bugs, in `protocol::ring::ownership` and `shard::rebalance`.
-    (SimBug::Shard(InjectedBug::IgnoreConfigMismatch), &[Checker::Convergence], 0, 60),
-    (SimBug::Shard(InjectedBug::ReadCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 20, 1_500),
-    (SimBug::Shard(InjectedBug::WriteCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 8, 3_000),
-    (SimBug::Shard(InjectedBug::WriteBackCurrentSetOnly), &[Checker::Sessions], 18, 1_500),
-    (SimBug::Shard(InjectedBug::SyncCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 5, 400),
-    (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 6, 100),
-    (SimBug::Shard(InjectedBug::SkipConfigPersist), &[Checker::Bounds, Checker::AckedWrites], 3, 60),
-    (SimBug::Shard(InjectedBug::ReadyWithoutExchange), &[Checker::AckedWrites, Checker::Sessions], 0, 400),
-    (SimBug::Shard(InjectedBug::CoordinateWhileJoining), &[Checker::Owners], 0, 100),
-    (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::AckedWrites, Checker::Sessions], 0, 60),
-    (SimBug::Shard(InjectedBug::KeepObsoleteKeyHints), &[Checker::Convergence], 3, 100),
-    (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 2, 100),
-    (
-        SimBug::Shard(InjectedBug::LeaveWithoutDrain),
-        &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes],
-        47,
-        400,
-    ),
-    // Chunk files.
-    (SimBug::CommitBeforeFileFsync, &[Checker::Files], 0, 60),
-    (SimBug::Shard(InjectedBug::UnlinkBeforeFsync), &[Checker::Files], 0, 60),
-    (SimBug::Shard(InjectedBug::MergeBeforeStaging), &[Checker::Deletes, Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::NoChecksAfterStaging), &[Checker::Deletes], 1, 100),
-    // Snapshots.
-    (SimBug::Shard(InjectedBug::PinWithoutHold), &[Checker::Snapshots], 0, 100),
-    (SimBug::Shard(InjectedBug::ReleaseEachHoldAtOnce), &[Checker::Snapshots], 0, 100),
-    (SimBug::Shard(InjectedBug::ExpiredHoldCounts), &[Checker::Snapshots], 0, 200),
-    (SimBug::Shard(InjectedBug::PinUnverifiedCopy), &[Checker::Snapshots], 42, 200),
-    (SimBug::ReadOneHolder, &[Checker::Snapshots], 2, 60),
-    (SimBug::DropAllIntents, &[Checker::Snapshots], 0, 60),
-    (SimBug::ReuseListedItems, &[Checker::Snapshots], 0, 60),
-    (SimBug::Shard(InjectedBug::UnlinkPinnedFile), &[Checker::Pins], 0, 60),
-    (SimBug::Shard(InjectedBug::MajorityOfReplicationFactor), &[Checker::AckedWrites], 9, 200),
-    (SimBug::Shard(InjectedBug::ShrinkWithoutCatchUp), &[Checker::AckedWrites], 1, 200),
-    (SimBug::Shard(InjectedBug::OutMeansDead), &[Checker::AckedWrites], 19, 200),
-    (SimBug::MergeOutNodes, &[Checker::Healing], 8, 200),
-    (SimBug::NumberLayoutsAlike, &[Checker::Healing], 5, 200),
-    // I45 (write-offs are safe).
-    (SimBug::Purge(PurgeBug::ExcuseSeveral), &[Checker::Healing], 14, 200),
-    (SimBug::Purge(PurgeBug::ExcuseAfterLoss), &[Checker::Healing, Checker::AckedWrites], 4, 200),
-    (SimBug::Purge(PurgeBug::EnterWhileExcused), &[Checker::Healing], 9, 200),
-    (SimBug::Purge(PurgeBug::AdvanceWhileExcused), &[Checker::Healing], 18, 200),
-    (SimBug::Purge(PurgeBug::ExcuseQuietly), &[Checker::Deletes, Checker::Healing], 1, 200),
-    (SimBug::Purge(PurgeBug::DiscardBeforeWriteOff), &[Checker::Healing], 0, 200),
-    (SimBug::Purge(PurgeBug::ReturnAfterWriteOff), &[Checker::Deletes], 2, 200),
-    (SimBug::Purge(PurgeBug::AdmitByOneMember), &[Checker::Healing], 11, 200),
-    (SimBug::Purge(PurgeBug::KeepOwnExcused), &[Checker::Healing], 134, 200),
-    (SimBug::Shard(InjectedBug::DropPinnedPartition), &[Checker::Pins], 0, 60),
-    // Liveness.
-    (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
-    (SimBug::Shard(InjectedBug::FailWithoutForwarding), &[Checker::Liveness], 4, 60),
-    (SimBug::Shard(InjectedBug::ExpiryNeedsFirstOwner), &[Checker::Liveness], 7, 60),
-    (SimBug::Shard(InjectedBug::WriteWaitsForPause), &[Checker::PauseLatency], 1, 60),
-    // The change feed.
-    (SimBug::Feed(FeedBug::OneReadPerEntry), &[Checker::Feed], 1, 60),
-    (SimBug::Feed(FeedBug::NoExpiry), &[Checker::Feed], 0, 60),
-    (SimBug::Feed(FeedBug::LossForgottenEarly), &[Checker::Feed], 7, 100),
-    (SimBug::Feed(FeedBug::UnseenNodesNotCounted), &[Checker::Feed], 0, 60),
-    (SimBug::Feed(FeedBug::LagOfFastestNode), &[Checker::Feed], 3, 60),
-    (SimBug::Feed(FeedBug::LagIgnoresOpenEntries), &[Checker::Feed], 2, 60),
-    (SimBug::Shard(InjectedBug::OnlyChangesLogged), &[Checker::Feed], 1, 60),
-    // The data models.
-    (SimBug::ScanOmitsDisputed, &[Checker::BlackBox], 0, 60),
-    (SimBug::PatchAsOverwrite, &[Checker::Records], 0, 60),
-    (SimBug::KeepRemovedValue, &[Checker::Sets], 0, 60),
-    (SimBug::KeepDeletedCell, &[Checker::Rows], 0, 60),
-    (SimBug::NewCellOnRetry, &[Checker::Rows], 2, 60),
-    (SimBug::IgnoreExistingCells, &[Checker::Rows], 0, 60),
-    (SimBug::UpdateAnyRevision, &[Checker::Updates], 0, 60),
-    (SimBug::LockAnyRevision, &[Checker::Locks], 0, 60),
-    // I46 (versions are kept).
-    (SimBug::Version(VersionBug::DeleteBypassesHead), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::NoSettle), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::NoSecondHeadRead), &[Checker::Versions], 1, 100),
-    (SimBug::Version(VersionBug::SettleAnyRevision), &[Checker::Versions], 2, 100),
-    (SimBug::Version(VersionBug::MarkerDropsVersion), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::SupersedeVersionedPut), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::PromotionRemovesRow), &[Checker::Versions], 1, 100),
-    (SimBug::Version(VersionBug::RowBeforeHead), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::IgnorePendingChange), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::CollectByHeadOnly), &[Checker::Versions], 1, 100),
-    (SimBug::Version(VersionBug::CollectCompletedUpload), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::CollectWithoutFence), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::BumpChangesId), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::KeepUploadOfDeleted), &[Checker::Versions], 4, 100),
-    (SimBug::Version(VersionBug::KeepUploadOfRow), &[Checker::Versions], 5, 100),
-    (SimBug::Version(VersionBug::IgnoreBucketFlag), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::IgnoreVersionedHead), &[Checker::Versions], 12, 100),
-    (SimBug::Version(VersionBug::EnableChangesGeneration), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::SmallHeadLimit), &[Checker::Bounds], 0, 100),
-    (SimBug::Version(VersionBug::TagsDropPending), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::ExpireWithoutSettling), &[Checker::Versions], 0, 100),
-    (SimBug::Version(VersionBug::ExpireAfterEdit), &[Checker::Versions], 20, 200),
-    (SimBug::Version(VersionBug::ListPrefixOfMarkers), &[Checker::Versions], 1, 100),
-    (SimBug::Version(VersionBug::DeleteNeedsSpace), &[Checker::Versions], 0, 100),
-    // Linearizable items.
-    (SimBug::Shard(InjectedBug::AcceptBelowPromise), &[Checker::Consensus], 1, 60),
-    (SimBug::Shard(InjectedBug::KeepOwnBase), &[Checker::Consensus], 1, 60),
-    (SimBug::Shard(InjectedBug::ReuseForeignBallot), &[Checker::Consensus], 1, 60),
-    (SimBug::Shard(InjectedBug::ReaderTrustsOwnCopy), &[Checker::Consensus, Checker::Linearizability], 13, 60),
-    (SimBug::Shard(InjectedBug::FailOnOwnCopy), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::JoinRunningRound), &[Checker::Linearizability], 2, 60),
-    (SimBug::Shard(InjectedBug::ExpireWithoutWrite), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 24, 600),
-    (SimBug::Shard(InjectedBug::BallotBelowCut), &[Checker::Consensus, Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::VoteBeforeFsync), &[Checker::Durability], 1, 60),
-    (SimBug::Shard(InjectedBug::VoteByDurability), &[Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::OwnPromiseLast), &[Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::VoteWhileUnverified), &[Checker::Consensus, Checker::Linearizability], 11, 300),
-    (SimBug::Shard(InjectedBug::RecoverFromOneOwner), &[Checker::Consensus, Checker::Linearizability], 25, 300),
-    (SimBug::Shard(InjectedBug::JoinDropsPromise), &[Checker::Consensus, Checker::Convergence], 11, 300),
-    (SimBug::Shard(InjectedBug::PurgeRecentPromise), &[Checker::Consensus], 13, 60),
-    (SimBug::Shard(InjectedBug::IgnoreMajorityLoss), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::TrustIncompleteRepair), &[Checker::Repairs], 2, 60),
-    (SimBug::Shard(InjectedBug::DiscardWithoutSources), &[Checker::Repairs], 10, 60),
-    (SimBug::Shard(InjectedBug::DistrustUnreadableDisk), &[Checker::Liveness], 1, 60),
-    (SimBug::Shard(InjectedBug::HideDamageFromStopCheck), &[Checker::Repairs], 7, 60),
-    (SimBug::Shard(InjectedBug::VoteAfterUncleanStart), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::OmitCallerReceipts), &[Checker::Consensus], 0, 60),
-    (SimBug::Shard(InjectedBug::OmitFailureReceipts), &[Checker::Consensus], 0, 60),
-    (SimBug::Shard(InjectedBug::IgnoreReceiptHorizon), &[Checker::Consensus], 1, 60),
-    (SimBug::Shard(InjectedBug::ForgetPurgedReceipts), &[Checker::Consensus], 1, 60),
-    (SimBug::Shard(InjectedBug::ReportUnknownAsNotApplied), &[Checker::Consensus], 5, 60),
-    (SimBug::Shard(InjectedBug::ForgetPurgedRevision), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::ReadWithoutProposer), &[Checker::Linearizability], 80, 800),
-    (SimBug::Shard(InjectedBug::ReuseSealedBallot), &[Checker::Consensus], 0, 60),
-    (SimBug::Shard(InjectedBug::ReuseOldBallot), &[Checker::Consensus], 0, 60),
-    (SimBug::Shard(InjectedBug::TakeHorizonLast), &[Checker::Consensus], 214, 1_000),
-    (SimBug::Shard(InjectedBug::AlwaysAskProposer), &[Checker::Bounds], 0, 60),
-    (SimBug::Shard(InjectedBug::ReadIgnoresFirstPromise), &[Checker::Linearizability], 2, 300),
-    (SimBug::DynamoDb(DynamoDbBug::SkipLeaseWait), &[Checker::DynamoDbTables], 2, 60),
-    (SimBug::DynamoDb(DynamoDbBug::KeepLease), &[Checker::DynamoDbTables], 4, 60),
-    (SimBug::DynamoDb(DynamoDbBug::ReuseTableId), &[Checker::DynamoDbTables], 0, 60),
-    (SimBug::DynamoDb(DynamoDbBug::EvaluateAfterUnknownOutcome), &[Checker::DynamoDbItems], 2, 60),
-    (SimBug::DynamoDb(DynamoDbBug::ReportUnknownAsUnavailable), &[Checker::DynamoDbItems], 2, 60),
-    (SimBug::DynamoDb(DynamoDbBug::TrustGuess), &[Checker::DynamoDbItems], 3, 100),
-    (SimBug::DynamoDb(DynamoDbBug::WriteWithoutRevision), &[Checker::DynamoDbItems], 1, 60),
-    (SimBug::DynamoDb(DynamoDbBug::AbsentHasNoRevision), &[Checker::DynamoDbItems], 7, 200),
-    (SimBug::DynamoDb(DynamoDbBug::QueryEndsAtEmptyRange), &[Checker::DynamoDbItems], 5, 200),
-    (SimBug::DynamoDb(DynamoDbBug::NoReread), &[Checker::DynamoDbTransactions], 14, 100),
-    (SimBug::DynamoDb(DynamoDbBug::SingleCollect), &[Checker::DynamoDbTransactions], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::CheckWithoutIntent), &[Checker::DynamoDbTransactions], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::RecordRemovedEarly), &[Checker::DynamoDbTransactions], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::CommittedRecordExpires), &[Checker::DynamoDbTransactions], 6, 100),
-    (SimBug::DynamoDb(DynamoDbBug::AnswerBeforeInstall), &[Checker::DynamoDbBackups], 4, 100),
-    (SimBug::DynamoDb(DynamoDbBug::RepeatAnswersAtOnce), &[Checker::DynamoDbBackups], 11, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoFence), &[Checker::DynamoDbIndexes], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::AbsentNotFenced), &[Checker::DynamoDbIndexes], 4, 200),
-    (SimBug::DynamoDb(DynamoDbBug::EntryWithoutNonce), &[Checker::DynamoDbIndexes], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::EntryAfterItem), &[Checker::DynamoDbIndexes], 1, 100),
-    (SimBug::DynamoDb(DynamoDbBug::IntentNonceNotNamed), &[Checker::DynamoDbIndexes], 1, 100),
-    (SimBug::DynamoDb(DynamoDbBug::SkipMovedItem), &[Checker::DynamoDbIndexes], 18, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoRetiredEntry), &[Checker::DynamoDbIndexes], 21, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoPageReread), &[Checker::DynamoDbItems, Checker::DynamoDbIndexes], 7, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoWaitForLeases), &[Checker::DynamoDbIndexes], 20, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoCheckAfterWrite), &[Checker::DynamoDbIndexes], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoChangeSkipsSettle), &[Checker::DynamoDbIndexes], 0, 200),
-    (SimBug::DynamoDb(DynamoDbBug::NoSearch), &[Checker::DynamoDbStreams], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::ConflictCountsAsPublished), &[Checker::DynamoDbStreams], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::WriteOverEvent), &[Checker::DynamoDbStreams], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoTrimCheck), &[Checker::DynamoDbStreams], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoRereadAfterTrim), &[Checker::DynamoDbStreams], 1, 100),
-    (SimBug::DynamoDb(DynamoDbBug::TrimCheckOnlyAtTheEnd), &[Checker::DynamoDbStreams], 1, 100),
-    (SimBug::DynamoDb(DynamoDbBug::TrimWithoutSweep), &[Checker::DynamoDbStreams], 4, 100),
-    (SimBug::DynamoDb(DynamoDbBug::CutWithoutPass), &[Checker::DynamoDbStreams], 8, 100),
-    (SimBug::DynamoDb(DynamoDbBug::ReaderSkipsGap), &[Checker::DynamoDbStreams], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::ReaderIgnoresTrimPoint), &[Checker::DynamoDbStreams], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::ExpireByOwnClock), &[Checker::DynamoDbTtl], 9, 200),
-    (SimBug::DynamoDb(DynamoDbBug::RepeatWithoutReceipt), &[Checker::DynamoDbItems], 4, 60),
-    (SimBug::DynamoDb(DynamoDbBug::DeleteDropsReceipts), &[Checker::DynamoDbItems], 2, 60),
-];
-
 /// Bugs in shared mechanisms that must also be detected if all clients use a linearizable table.
 const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::Consensus, Checker::Linearizability], 0, 60),
@@ -1003,62 +709,26 @@ const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Purge(PurgeBug::AdmitStaleDisk), &[Checker::Deletes, Checker::Consensus], 1, 60),
 ];
 
-/// Injected bugs that no checker has detected, each with the unit test that covers it and the reason.
-/// If a seed does detect one, move it to `INJECTED_BUGS`.
-const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
-    (
-        SimBug::Shard(InjectedBug::KeepActorOnMove),
-        "`owner_uses_a_new_actor_after_a_move`: \
-         a fallback must write one item for two owners in turn, which none of 4,000 seeds does",
-    ),
-    (
-        SimBug::AcceptUnknownEpochs,
-        "`rollback_is_detected_after_any_number_of_isolated_restarts`: a lost disk is detected by its missing state \
-         and a copied one by its directory identity, and the simulator never restores a volume snapshot",
-    ),
-    (
-        SimBug::Shard(InjectedBug::UseStalePreRead),
-        "`attempt_with_a_stale_pre_read_does_not_replace_a_later_write`: \
-         the later write nearly always brings the receipt along",
-    ),
-    (
-        SimBug::Shard(InjectedBug::ReadIgnoresPromise),
-        "`copied_proposal_below_a_promise_is_not_read`: \
-         anti-entropy must copy an outbid proposal between the two phases of another round",
-    ),
-    (
-        SimBug::Shard(InjectedBug::RangeIgnoresPromise),
-        "`copied_proposal_below_a_promise_is_not_read`: \
-         as for `ReadIgnoresPromise`",
-    ),
-    (
-        SimBug::Shard(InjectedBug::SkipLostItem),
-        "`i39_lost_item_stops_no_move_or_purge_and_is_never_absent`: \
-         the simulator moves no partition after a majority has lost data",
-    ),
-    (
-        SimBug::Shard(InjectedBug::TrustUnconfirmedOwner),
-        "`recovery_waits_for_an_owner_whose_disk_is_unconfirmed`: \
-         the simulator never restores a volume snapshot that peers can detect",
-    ),
-    (
-        SimBug::Shard(InjectedBug::RecoverFromLaterEpoch),
-        "`i19_replica_does_not_recover_from_owners_in_a_later_purge_epoch`: \
-         a replica must recover and coordinate before it learns of the epoch that purged the item",
-    ),
-    (
-        SimBug::Shard(InjectedBug::ProposeAfterDeadline),
-        "`i24_paused_coordinator_does_not_propose_a_write_again_after_its_deadline`: \
-         the pause must fall between the two phases of the write's second round",
-    ),
-];
-
+/// Reads the variants from the source, because Rust cannot list those of an enum.
 #[test]
 fn every_injected_bug_is_pinned_or_listed_as_undetected() {
-    for bug in SimBug::all() {
-        let has_bound = INJECTED_BUGS.iter().any(|(listed, ..)| *listed == bug);
-        assert!(has_bound || UNDETECTED_BUGS.iter().any(|(listed, _)| *listed == bug), "{bug} is not in INJECTED_BUGS");
+    let enums = [
+        ("SimBug", include_str!("../bugs.rs")),
+        ("InjectedBug", include_str!("../../../src/core/shard/env/injected_bugs.rs")),
+        ("PurgeBug", include_str!("../../../src/core/protocol/purge/tracker.rs")),
+        ("JoinBug", include_str!("../../../src/core/protocol/version/join_bug.rs")),
+        ("InjectedBug", include_str!("../../../src/data/dynamodb/injected_bug.rs")),
+        ("FeedBug", include_str!("../../../src/data/model/feed/mod.rs")),
+        ("VersionBug", include_str!("../../../src/data/model/objects/versions/injected_bug.rs")),
+    ];
+    let mut declared = BTreeSet::new();
+    for (name, source) in enums {
+        let (_, rest) = source.split_once(&format!("pub enum {name} {{")).expect("the file declares the enum");
+        let lines = rest.lines().take_while(|line| *line != "}").filter_map(|line| line.trim().strip_suffix(','));
+        declared.extend(lines.filter(|line| line.chars().all(char::is_alphanumeric)).map(String::from));
     }
+    let listed: BTreeSet<String> = SimBug::all().map(|bug| bug.to_string()).collect();
+    assert_eq!(&declared ^ &listed, BTreeSet::new(), "list these bugs in tests/sim/bug_seeds.rs");
 }
 
 #[test]

@@ -60,34 +60,6 @@ pub enum VersionBug {
 }
 
 impl VersionBug {
-    /// All bugs.
-    pub const ALL: [Self; 24] = [
-        Self::DeleteBypassesHead,
-        Self::NoSettle,
-        Self::NoSecondHeadRead,
-        Self::SettleAnyRevision,
-        Self::MarkerDropsVersion,
-        Self::SupersedeVersionedPut,
-        Self::PromotionRemovesRow,
-        Self::RowBeforeHead,
-        Self::IgnorePendingChange,
-        Self::CollectByHeadOnly,
-        Self::CollectCompletedUpload,
-        Self::CollectWithoutFence,
-        Self::BumpChangesId,
-        Self::KeepUploadOfDeleted,
-        Self::KeepUploadOfRow,
-        Self::IgnoreBucketFlag,
-        Self::IgnoreVersionedHead,
-        Self::EnableChangesGeneration,
-        Self::SmallHeadLimit,
-        Self::TagsDropPending,
-        Self::ExpireWithoutSettling,
-        Self::ExpireAfterEdit,
-        Self::ListPrefixOfMarkers,
-        Self::DeleteNeedsSpace,
-    ];
-
     /// Sets the bug of all object stores on this thread.
     #[cfg(feature = "fault-injection")]
     pub fn inject(bug: Option<Self>) {
