@@ -1,9 +1,9 @@
 //! A shard's access to storage: reads, commits and fsync requests.
 //!
 //! Looking up a column family handle by name costs a lock, a search and a reference count update. To avoid that
-//! for every read and mutation, a shard resolves its handles once into a table indexed by partition; `tests/timing.rs`
-//! measures the saving. Handles borrow the database. [`ShardHandle`] therefore holds a reference-counted pointer to the
-//! database and moves to the shard's thread, where [`ShardStorage`] borrows it.
+//! for every read and mutation, a shard resolves its handles once into a table indexed by partition. Handles borrow the
+//! database. [`ShardHandle`] therefore holds a reference-counted pointer to the database and moves to the shard's
+//! thread, where [`ShardStorage`] borrows it.
 //!
 //! ```no_run
 //! # use quorate_storage::{Store, ShardCallbacks};

@@ -12,7 +12,6 @@ mod item_cache;
 mod model;
 mod range;
 mod reads;
-mod timing;
 mod wal_damage;
 
 use std::collections::BTreeMap;

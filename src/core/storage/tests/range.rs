@@ -326,34 +326,6 @@ fn range_from_a_cursor_does_not_visit_earlier_tombstones() {
     }
 }
 
-/// Measures a page of 10 items of a wide key, with a memtable full of other keys.
-#[test]
-#[ignore = "manual: a benchmark"]
-fn cost_of_a_range() {
-    for thousands in [5, 1000] {
-        let (_temp_dir, store) = temp_store();
-        let shard_handle = store.shard_handle(callbacks().0);
-        let mut storage = shard_handle.storage();
-        let value = record("", Some(&"v".repeat(100)));
-        for turn in 0..thousands {
-            let rows = (0..1000).map(|n| put(0, &key(&format!("{turn:04}{n:03}")), &value));
-            storage.commit(&batch(rows.collect())).unwrap();
-        }
-        storage.commit(&batch((100..20_000).map(|hash| put(0, &item_key("t", hash, b""), b"")).collect())).unwrap();
-        for (name, reverse) in [("forward", false), ("first reverse", true), ("repeated reverse", true)] {
-            let time = |n| {
-                let from = key(&format!("{n:07}")).as_bytes().clone();
-                let (range, start_time) = (KeyRange { from, reverse, limit: 10, ..full_range() }, Instant::now());
-                assert_eq!(read_range_page(&store.database, &range).unwrap().len(), 10);
-                start_time.elapsed()
-            };
-            let mut times: Vec<_> = (0..101).map(time).collect();
-            times.sort_unstable();
-            println!("{thousands},000 sort keys, {name}: {:?}", times[50]);
-        }
-    }
-}
-
 #[test]
 fn grouped_range_seeks_past_the_first_value_of_each_group() {
     let (_temp_dir, store) = temp_store();

@@ -8,5 +8,4 @@ mod partial_frame;
 mod rpc_client;
 mod server_session;
 mod session_lifetime;
-mod timing;
 mod udp_socket;
