@@ -8,9 +8,9 @@ use crate::support::cluster::{ClusterOptions, TestCluster, change_mode, path_str
 use crate::support::command::shell;
 use crate::support::process::{PROGRAM, tested_program};
 
+#[cfg(all(target_arch = "x86_64", target_feature = "avx2"))]
 #[test]
 #[ignore = "system"]
-#[cfg(all(target_arch = "x86_64", target_feature = "avx2"))]
 fn old_processor_gets_an_error_that_names_the_missing_instructions() {
     let directory = tempfile::tempdir().unwrap();
     let run = |cpu: &str| {

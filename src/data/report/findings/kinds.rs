@@ -89,7 +89,7 @@ kinds! {
     /// Missing copies cannot be rebuilt.
     HealingBlocked = "healing_blocked", Critical, "runbook.md#healing",
         "the missing copies are not rebuilt, so another failure can make their partitions unavailable",
-        ["bring back the nodes that are down, or remove the reported obstacle; see src/docs/operate/runbook.md#healing"];
+        ["bring back the nodes that are down, or fix the reported cause; see src/docs/operate/runbook.md#healing"];
     /// An out node is absent. Until it is written off, it is critical after an hour if purging needs a person, and
     /// after three days in any case.
     NodeOut = "node_out", Warning, "runbook.md#healing",
