@@ -49,7 +49,7 @@
 //! | `event`, `event_queue`, `input` | Events, their queue, and the inputs of a shard |
 //! | `options`, `delayed_attempts`, `strict_tables`, `rng` | Options derived from the seed, and random streams |
 //! | `bugs`, `bug_seeds`, `scenarios`, `recheck_script` | Injected bugs, and the seeds and settings that expose them |
-//! | `report`, `trace` | The result of a run, and its event trace |
+//! | `report`, `counters`, `trace` | The result of a run, and its event trace |
 //! | [`detector`] | A separate simulation of failure detectors only, with thousands of nodes |
 //! | [`scale`] | Measurement of the cost of a layout change in a large cluster |
 
@@ -62,6 +62,7 @@ pub mod checkers;
 mod chunk_files;
 mod cloned_node;
 mod cluster;
+mod counters;
 mod degraded;
 mod delayed_attempts;
 pub mod detector;

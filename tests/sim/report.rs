@@ -5,309 +5,268 @@ use std::fmt::Write as _;
 use crate::checkers::excuses::Excuse;
 use crate::checkers::versions::VersionStats;
 use crate::checkers::violation::Violation;
+use crate::counters::counters;
 use crate::long_outages::OutageStage;
 use crate::options::{Overrides, SimOptions};
 use crate::sites::script::SiteStats;
 use crate::workload::coverage::RequestCoverage;
 use crate::workload::models::options::Model;
 
-/// The counters collected during a simulation run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SimStats {
-    /// The number of simulation events processed.
-    pub events: u64,
-    /// The number of process starts.
-    pub starts: u64,
-    /// The number of layouts that were committed.
-    pub layouts: u64,
-    /// The number of those that healing committed.
-    pub automatic_layouts: u64,
-    /// The number of those that changed the replication factor.
-    pub replica_changes: u64,
-    /// The number of nodes that died for good, and whose copies were rebuilt.
-    pub healed_deaths: u64,
-    /// The number of those without which the purge horizon then advanced.
-    pub purges_without_dead: u64,
-    /// The number of long outages that ended at each of [`OutageStage::ALL`].
-    pub outage_ends: [u64; OutageStage::ALL.len()],
-    /// The number of times that a running node stopped serving, because it was excused or its disk was too old.
-    pub withdrawals: u64,
-    /// The number of times that a written-off node discarded its data.
-    pub discards: u64,
-    /// The number of acknowledged writes whose last copy was among that data, within the documented limit.
-    pub written_off_writes: u64,
-    /// The number of changes to table settings.
-    pub tables: u64,
-    /// The number of data frames sent between nodes.
-    pub frames: u64,
-    /// The total size of the data frames sent between nodes, in bytes.
-    pub bytes: u64,
-    /// The number of gossip datagrams sent.
-    pub datagrams: u64,
-    /// The total size of the gossip datagrams sent, in bytes.
-    pub datagram_bytes: u64,
-    /// The number of times that a node marked a member unreachable.
-    pub unreachable_verdicts: u64,
-    /// The number of successful reads.
-    pub gets: u64,
-    /// The number of acknowledged writes.
-    pub puts: u64,
-    /// The number of simulation runs whose client-visible history was checked to the end, because the injected faults
-    /// never exceeded what the cluster must tolerate.
-    pub black_box_runs: u64,
-    /// The number of strict-quorum item reads that were checked against the client-visible history.
-    pub black_box_reads: u64,
-    /// The number of histories of linearizable items that were checked.
-    pub register_histories: u64,
-    /// The number of those histories that end early, because the run exceeded the fault tolerance.
-    pub register_histories_cut_short: u64,
-    /// The number of replies in those histories.
-    pub register_replies: u64,
-    /// The number of conditional writes that were answered from a receipt.
-    pub register_replays: u64,
-    /// The number of proposals that changed nothing, which reads and failed conditions cause.
-    pub register_rewrites: u64,
-    /// The number of reads of final proposals whose proposer was gone, which had to write nothing.
-    pub final_reads: u64,
-    /// The number of conditional writes that needed a new write ID.
-    pub register_renumbers: u64,
-    /// The number of conditional writes that a resolve canceled.
-    pub register_cancellations: u64,
-    /// The number of copies of linearizable items that were purged during the load.
-    pub registers_purged_under_load: u64,
-    /// The number of successful calls that were checked, for each of [`Model::ALL`].
-    pub model_calls: [u64; Model::ALL.len()],
-    /// The number of histories of the data models that were checked.
-    pub model_histories: u64,
-    /// The number of those histories that end early, because the run exceeded the fault tolerance.
-    pub model_histories_cut_short: u64,
-    /// The requests to the DynamoDB API that were checked.
-    pub dynamodb: DynamoDbStats,
-    /// The calls on versioned buckets that were checked.
-    pub versions: VersionStats,
-    /// The events of the watchers, and the audits of their mirrors.
-    pub feed: FeedStats,
-    /// The snapshots that were taken and checked.
-    pub backups: BackupStats,
-    /// The traffic between sites, and the results of a scripted scenario.
-    pub sites: SiteStats,
-    /// The number of results that a checker accepted only because of a documented limit, for each of [`Excuse::ALL`].
-    pub excuses: [u64; Excuse::ALL.len()],
-    /// The number of writes of items by HTTP clients that were acknowledged on a retry.
-    pub http_retries: u64,
-    /// The number of clients of the data models that crashed during a call.
-    pub model_client_crashes: u64,
-    /// The number of acknowledged writes in the mode of record updates.
-    pub patches: u64,
-    /// The number of acknowledged touches.
-    pub touches: u64,
-    /// The number of acknowledged restoring puts.
-    pub restores: u64,
-    /// The number of requests that were served next to an impaired minority.
-    pub liveness_probes: u64,
-    /// The number of successful scans.
-    pub scans: u64,
-    /// The number of successful range reads.
-    pub ranges: u64,
-    /// The number of pages of ordered scans that the black-box checker has seen.
-    pub ordered_pages: u64,
-    /// The number of client batches with more than one request.
-    pub batches: u64,
-    /// The number of client requests that received an error response.
-    pub failures: u64,
-    /// The number of client requests that timed out.
-    pub timeouts: u64,
-    /// The virtual duration of the run, in milliseconds.
-    pub virtual_ms: u64,
-    /// The number of distinct items written.
-    pub items: u64,
-    /// The number of acknowledged writes whose quorum included a hint on a fallback.
-    pub hinted_writes: u64,
-    /// The number of key hints that a disk lost between two processes.
-    pub key_hints_lost: u64,
-    /// The highest number of key hints that any shard delivered.
-    pub key_hints_delivered_max: u64,
-    /// The highest number of key hints that any shard dropped.
-    pub key_hints_dropped_max: u64,
-    /// The highest number of chunk files that any shard wrote.
-    pub files_written_max: u64,
-    /// The highest number of orphaned chunk files that the scrubs of any shard found.
-    pub files_orphaned_max: u64,
-    /// The highest number of items with a corrupt chunk file that any shard found.
-    pub files_corrupt_max: u64,
-    /// The highest number of exchanges that any shard deferred.
-    pub exchanges_deferred_max: u64,
-    /// The number of times that a node restarted on a newly chosen address.
-    pub address_changes: u64,
-    /// The number of times that a node restarted on the previous release.
-    pub rollbacks: u64,
-    /// The number of times that the command that enables new formats ran to its end.
-    pub formats_enabled: u64,
-    /// The number of node clones that ran concurrently with their original.
-    pub clones: u64,
-    /// The number of connections from node clones that a peer accepted.
-    pub clones_admitted: u64,
-    /// The number of connections from node clones that a peer rejected.
-    pub clones_rejected: u64,
-    /// The number of stored items that were purged entirely.
-    pub purged: u64,
-    /// The number of stored items that were purged while requests and faults were still in progress.
-    pub purged_under_load: u64,
-    /// The number of data directories that were rejected for being too many purge epochs behind.
-    pub fenced_disks: u64,
-    /// The number of nodes whose data loss was repaired during the load phase.
-    pub repaired_nodes: u64,
-    /// The number of times that an administrator accepted data loss.
-    pub accepted_losses: u64,
-    /// The number of times that a majority of a partition's owners lost data.
-    pub majority_losses: u64,
-    /// The number of times that records became unreadable.
-    pub bad_blocks: u64,
-    /// The number of times that a running node gave up hints.
-    pub hint_discards: u64,
-    /// The number of times that one gave up its feed logs.
-    pub feed_discards: u64,
-    /// The number of times that the stop check allowed a remedy.
-    pub stops_allowed: u64,
-    /// The number of times that it refused one.
-    pub stops_refused: u64,
-    /// The number of rollbacks of a disk that were too short for the disk epochs to reveal.
-    pub short_rollbacks: u64,
-    /// The number of expired values that became tombstones.
-    pub expired: u64,
-    /// The number of pruned version vectors.
-    pub pruned: u64,
-    /// The number of unreferenced chunks that object GC deleted.
-    pub gc_chunks: u64,
-    /// The highest number of versions that any item had.
-    pub versions_max: u64,
-    /// The highest number of overwrites that replaced a concurrent one in any shard.
-    pub concurrent_overwrites_max: u64,
-}
-
-/// The counters of the DynamoDB workload.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DynamoDbStats {
-    /// The number of writes that were acknowledged.
-    pub writes: u64,
-    /// The number of writes that were refused, including those whose condition failed.
-    pub refused_writes: u64,
-    /// The number of writes whose client never learned the outcome.
-    pub unknown_writes: u64,
-    /// The number of times that a whole table was read with `Query` or `Scan`.
-    pub listings: u64,
-    /// The number of times that a table, an index or a stream was created or deleted.
-    pub table_changes: u64,
-    /// The number of items that were purged from deleted tables.
-    pub purged_items: u64,
-    /// The number of write transactions that were acknowledged.
-    pub transactions: u64,
-    /// The number of those whose token was sent more than once.
-    pub repeated_transactions: u64,
-    /// The number of write transactions that were canceled.
-    pub canceled_transactions: u64,
-    /// The number of write transactions whose client never learned the outcome.
-    pub unknown_transactions: u64,
-    /// The number of read transactions that succeeded.
-    pub snapshots: u64,
-    /// The number of times that the stored images of some items were copied.
-    pub backups: u64,
-    /// The number of queries and scans of an index that were read to their end.
-    pub index_listings: u64,
-    /// The number of dead entries that verify passes deleted.
-    pub dead_entries: u64,
-    /// The number of stream records that consumers read.
-    pub stream_records: u64,
-    /// The number of those that are deletions by TTL.
-    pub expiry_records: u64,
-    /// The number of times that a consumer fell behind the trimming of its stream.
-    pub trimmed_reads: u64,
-}
-
-impl DynamoDbStats {
-    pub(crate) const fn add(&mut self, run: &Self) {
-        self.writes += run.writes;
-        self.refused_writes += run.refused_writes;
-        self.unknown_writes += run.unknown_writes;
-        self.listings += run.listings;
-        self.table_changes += run.table_changes;
-        self.purged_items += run.purged_items;
-        self.transactions += run.transactions;
-        self.repeated_transactions += run.repeated_transactions;
-        self.canceled_transactions += run.canceled_transactions;
-        self.unknown_transactions += run.unknown_transactions;
-        self.snapshots += run.snapshots;
-        self.backups += run.backups;
-        self.index_listings += run.index_listings;
-        self.dead_entries += run.dead_entries;
-        self.stream_records += run.stream_records;
-        self.expiry_records += run.expiry_records;
-        self.trimmed_reads += run.trimmed_reads;
+counters! {
+    /// The counters collected during a simulation run.
+    pub struct SimStats {
+        /// The number of simulation events processed.
+        pub events: u64,
+        /// The number of process starts.
+        pub starts: u64,
+        /// The number of layouts that were committed.
+        pub layouts: u64,
+        /// The number of those that healing committed.
+        pub automatic_layouts: u64,
+        /// The number of those that changed the replication factor.
+        pub replica_changes: u64,
+        /// The number of nodes that died for good, and whose copies were rebuilt.
+        pub healed_deaths: u64,
+        /// The number of those without which the purge horizon then advanced.
+        pub purges_without_dead: u64,
+        /// The number of long outages that ended at each of [`OutageStage::ALL`].
+        pub outage_ends: [u64; OutageStage::ALL.len()],
+        /// The number of times that a running node stopped serving, because it was excused or its disk was too old.
+        pub withdrawals: u64,
+        /// The number of times that a written-off node discarded its data.
+        pub discards: u64,
+        /// The number of acknowledged writes whose last copy was among that data, within the documented limit.
+        pub written_off_writes: u64,
+        /// The number of changes to table settings.
+        pub tables: u64,
+        /// The number of data frames sent between nodes.
+        pub frames: u64,
+        /// The total size of the data frames sent between nodes, in bytes.
+        pub bytes: u64,
+        /// The number of gossip datagrams sent.
+        pub datagrams: u64,
+        /// The total size of the gossip datagrams sent, in bytes.
+        pub datagram_bytes: u64,
+        /// The number of times that a node marked a member unreachable.
+        pub unreachable_verdicts: u64,
+        /// The number of successful reads.
+        pub gets: u64,
+        /// The number of acknowledged writes.
+        pub puts: u64,
+        /// The number of simulation runs whose client-visible history was checked to the end, because the injected
+        /// faults never exceeded what the cluster must tolerate.
+        pub black_box_runs: u64,
+        /// The number of strict-quorum item reads that were checked against the client-visible history.
+        pub black_box_reads: u64,
+        /// The number of histories of linearizable items that were checked.
+        pub register_histories: u64,
+        /// The number of those histories that end early, because the run exceeded the fault tolerance.
+        pub register_histories_cut_short: u64,
+        /// The number of replies in those histories.
+        pub register_replies: u64,
+        /// The number of conditional writes that were answered from a receipt.
+        pub register_replays: u64,
+        /// The number of proposals that changed nothing, which reads and failed conditions cause.
+        pub register_rewrites: u64,
+        /// The number of reads of final proposals whose proposer was gone, which had to write nothing.
+        pub final_reads: u64,
+        /// The number of conditional writes that needed a new write ID.
+        pub register_renumbers: u64,
+        /// The number of conditional writes that a resolve canceled.
+        pub register_cancellations: u64,
+        /// The number of copies of linearizable items that were purged during the load.
+        pub registers_purged_under_load: u64,
+        /// The number of successful calls that were checked, for each of [`Model::ALL`].
+        pub model_calls: [u64; Model::ALL.len()],
+        /// The number of histories of the data models that were checked.
+        pub model_histories: u64,
+        /// The number of those histories that end early, because the run exceeded the fault tolerance.
+        pub model_histories_cut_short: u64,
+        /// The requests to the DynamoDB API that were checked.
+        pub dynamodb: DynamoDbStats,
+        /// The calls on versioned buckets that were checked.
+        pub versions: VersionStats,
+        /// The events of the watchers, and the audits of their mirrors.
+        pub feed: FeedStats,
+        /// The snapshots that were taken and checked.
+        pub backups: BackupStats,
+        /// The traffic between sites, and the results of a scripted scenario.
+        pub sites: SiteStats,
+        /// The number of results that a checker accepted only because of a documented limit, for each of
+        /// [`Excuse::ALL`].
+        pub excuses: [u64; Excuse::ALL.len()],
+        /// The number of writes of items by HTTP clients that were acknowledged on a retry.
+        pub http_retries: u64,
+        /// The number of clients of the data models that crashed during a call.
+        pub model_client_crashes: u64,
+        /// The number of acknowledged writes in the mode of record updates.
+        pub patches: u64,
+        /// The number of acknowledged touches.
+        pub touches: u64,
+        /// The number of acknowledged restoring puts.
+        pub restores: u64,
+        /// The number of requests that were served next to an impaired minority.
+        pub liveness_probes: u64,
+        /// The number of successful scans.
+        pub scans: u64,
+        /// The number of successful range reads.
+        pub ranges: u64,
+        /// The number of pages of ordered scans that the black-box checker has seen.
+        pub ordered_pages: u64,
+        /// The number of client batches with more than one request.
+        pub batches: u64,
+        /// The number of client requests that received an error response.
+        pub failures: u64,
+        /// The number of client requests that timed out.
+        pub timeouts: u64,
+        /// The virtual duration of the run, in milliseconds.
+        pub virtual_ms: u64,
+        /// The number of distinct items written.
+        pub items: u64,
+        /// The number of acknowledged writes whose quorum included a hint on a fallback.
+        pub hinted_writes: u64,
+        /// The number of key hints that a disk lost between two processes.
+        pub key_hints_lost: u64,
+        /// The highest number of key hints that any shard delivered.
+        pub key_hints_delivered_max: u64 => max,
+        /// The highest number of key hints that any shard dropped.
+        pub key_hints_dropped_max: u64 => max,
+        /// The highest number of chunk files that any shard wrote.
+        pub files_written_max: u64 => max,
+        /// The highest number of orphaned chunk files that the scrubs of any shard found.
+        pub files_orphaned_max: u64 => max,
+        /// The highest number of items with a corrupt chunk file that any shard found.
+        pub files_corrupt_max: u64 => max,
+        /// The highest number of exchanges that any shard deferred.
+        pub exchanges_deferred_max: u64 => max,
+        /// The number of times that a node restarted on a newly chosen address.
+        pub address_changes: u64,
+        /// The number of times that a node restarted on the previous release.
+        pub rollbacks: u64,
+        /// The number of times that the command that enables new formats ran to its end.
+        pub formats_enabled: u64,
+        /// The number of node clones that ran concurrently with their original.
+        pub clones: u64,
+        /// The number of connections from node clones that a peer accepted.
+        pub clones_admitted: u64,
+        /// The number of connections from node clones that a peer rejected.
+        pub clones_rejected: u64,
+        /// The number of stored items that were purged entirely.
+        pub purged: u64,
+        /// The number of stored items that were purged while requests and faults were still in progress.
+        pub purged_under_load: u64,
+        /// The number of data directories that were rejected for being too many purge epochs behind.
+        pub fenced_disks: u64,
+        /// The number of nodes whose data loss was repaired during the load phase.
+        pub repaired_nodes: u64,
+        /// The number of times that an administrator accepted data loss.
+        pub accepted_losses: u64,
+        /// The number of times that a majority of a partition's owners lost data.
+        pub majority_losses: u64,
+        /// The number of times that records became unreadable.
+        pub bad_blocks: u64,
+        /// The number of times that a running node gave up hints.
+        pub hint_discards: u64,
+        /// The number of times that one gave up its feed logs.
+        pub feed_discards: u64,
+        /// The number of times that the stop check allowed a remedy.
+        pub stops_allowed: u64,
+        /// The number of times that it refused one.
+        pub stops_refused: u64,
+        /// The number of rollbacks of a disk that were too short for the disk epochs to reveal.
+        pub short_rollbacks: u64,
+        /// The number of expired values that became tombstones.
+        pub expired: u64,
+        /// The number of pruned version vectors.
+        pub pruned: u64,
+        /// The number of unreferenced chunks that object GC deleted.
+        pub gc_chunks: u64,
+        /// The highest number of versions that any item had.
+        pub versions_max: u64 => max,
+        /// The highest number of overwrites that replaced a concurrent one in any shard.
+        pub concurrent_overwrites_max: u64 => max,
     }
 }
 
-/// The counters of the watchers of the change feed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct FeedStats {
-    /// The number of changes that were delivered.
-    pub changes: u64,
-    /// The number of times that a watch was resumed from a cursor.
-    pub resumptions: u64,
-    /// The number of cursors that expired.
-    pub expiries: u64,
-    /// The number of items that audits compared with mirrors.
-    pub audited_items: u64,
-    /// The number of times that a write was found in a mirror because the lag of a checkpoint promised it.
-    pub lag_checks: u64,
-    /// The number of audited watches that had continued although a log may have been lost.
-    pub survived_losses: u64,
-    /// The number of audits during which a node was down.
-    pub outages: u64,
-    /// The number of polls of lock waiters that returned entries.
-    pub lock_wakeups: u64,
-}
-
-impl FeedStats {
-    const fn add(&mut self, run: &Self) {
-        self.changes += run.changes;
-        self.resumptions += run.resumptions;
-        self.expiries += run.expiries;
-        self.audited_items += run.audited_items;
-        self.lag_checks += run.lag_checks;
-        self.survived_losses += run.survived_losses;
-        self.outages += run.outages;
-        self.lock_wakeups += run.lock_wakeups;
+counters! {
+    /// The counters of the DynamoDB workload.
+    pub struct DynamoDbStats {
+        /// The number of writes that were acknowledged.
+        pub writes: u64,
+        /// The number of writes that were refused, including those whose condition failed.
+        pub refused_writes: u64,
+        /// The number of writes whose client never learned the outcome.
+        pub unknown_writes: u64,
+        /// The number of times that a whole table was read with `Query` or `Scan`.
+        pub listings: u64,
+        /// The number of times that a table, an index or a stream was created or deleted.
+        pub table_changes: u64,
+        /// The number of items that were purged from deleted tables.
+        pub purged_items: u64,
+        /// The number of write transactions that were acknowledged.
+        pub transactions: u64,
+        /// The number of those whose token was sent more than once.
+        pub repeated_transactions: u64,
+        /// The number of write transactions that were canceled.
+        pub canceled_transactions: u64,
+        /// The number of write transactions whose client never learned the outcome.
+        pub unknown_transactions: u64,
+        /// The number of read transactions that succeeded.
+        pub snapshots: u64,
+        /// The number of times that the stored images of some items were copied.
+        pub backups: u64,
+        /// The number of queries and scans of an index that were read to their end.
+        pub index_listings: u64,
+        /// The number of dead entries that verify passes deleted.
+        pub dead_entries: u64,
+        /// The number of stream records that consumers read.
+        pub stream_records: u64,
+        /// The number of those that are deletions by TTL.
+        pub expiry_records: u64,
+        /// The number of times that a consumer fell behind the trimming of its stream.
+        pub trimmed_reads: u64,
     }
 }
 
-/// The counters of the backup clients.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct BackupStats {
-    /// The number of snapshots that were taken.
-    pub snapshots: u64,
-    /// The number of requests for a snapshot that failed.
-    pub failed_attempts: u64,
-    /// The number of snapshots that were read to their end and checked.
-    pub checked: u64,
-    /// The number of items in those.
-    pub items: u64,
-    /// The number of those items that were reused from the previous backup.
-    pub reused_items: u64,
-    /// The number of objects whose bytes were read.
-    pub objects: u64,
-    /// The number of times that the total of accounts was checked.
-    pub totals: u64,
+counters! {
+    /// The counters of the watchers of the change feed.
+    pub struct FeedStats {
+        /// The number of changes that were delivered.
+        pub changes: u64,
+        /// The number of times that a watch was resumed from a cursor.
+        pub resumptions: u64,
+        /// The number of cursors that expired.
+        pub expiries: u64,
+        /// The number of items that audits compared with mirrors.
+        pub audited_items: u64,
+        /// The number of times that a write was found in a mirror because the lag of a checkpoint promised it.
+        pub lag_checks: u64,
+        /// The number of audited watches that had continued although a log may have been lost.
+        pub survived_losses: u64,
+        /// The number of audits during which a node was down.
+        pub outages: u64,
+        /// The number of polls of lock waiters that returned entries.
+        pub lock_wakeups: u64,
+    }
 }
 
-impl BackupStats {
-    const fn add(&mut self, run: &Self) {
-        self.snapshots += run.snapshots;
-        self.failed_attempts += run.failed_attempts;
-        self.checked += run.checked;
-        self.items += run.items;
-        self.reused_items += run.reused_items;
-        self.objects += run.objects;
-        self.totals += run.totals;
+counters! {
+    /// The counters of the backup clients.
+    pub struct BackupStats {
+        /// The number of snapshots that were taken.
+        pub snapshots: u64,
+        /// The number of requests for a snapshot that failed.
+        pub failed_attempts: u64,
+        /// The number of snapshots that were read to their end and checked.
+        pub checked: u64,
+        /// The number of items in those.
+        pub items: u64,
+        /// The number of those items that were reused from the previous backup.
+        pub reused_items: u64,
+        /// The number of objects whose bytes were read.
+        pub objects: u64,
+        /// The number of times that the total of accounts was checked.
+        pub totals: u64,
     }
 }
 
@@ -320,94 +279,6 @@ impl SimStats {
         self.files_orphaned_max = self.files_orphaned_max.max(counters.chunk_files_orphaned);
         self.files_corrupt_max = self.files_corrupt_max.max(counters.chunk_files_corrupt);
         self.exchanges_deferred_max = self.exchanges_deferred_max.max(counters.exchanges_deferred);
-    }
-
-    /// Adds the counters of another simulation run to `self`.
-    pub fn add(&mut self, run: &Self) {
-        self.events += run.events;
-        self.starts += run.starts;
-        self.layouts += run.layouts;
-        self.automatic_layouts += run.automatic_layouts;
-        self.replica_changes += run.replica_changes;
-        self.healed_deaths += run.healed_deaths;
-        self.purges_without_dead += run.purges_without_dead;
-        self.outage_ends.iter_mut().zip(run.outage_ends).for_each(|(total, ends)| *total += ends);
-        self.withdrawals += run.withdrawals;
-        self.discards += run.discards;
-        self.written_off_writes += run.written_off_writes;
-        self.tables += run.tables;
-        self.frames += run.frames;
-        self.bytes += run.bytes;
-        self.datagrams += run.datagrams;
-        self.datagram_bytes += run.datagram_bytes;
-        self.unreachable_verdicts += run.unreachable_verdicts;
-        self.gets += run.gets;
-        self.puts += run.puts;
-        self.black_box_runs += run.black_box_runs;
-        self.black_box_reads += run.black_box_reads;
-        self.register_histories += run.register_histories;
-        self.register_histories_cut_short += run.register_histories_cut_short;
-        self.register_replies += run.register_replies;
-        self.register_replays += run.register_replays;
-        self.register_rewrites += run.register_rewrites;
-        self.final_reads += run.final_reads;
-        self.register_renumbers += run.register_renumbers;
-        self.register_cancellations += run.register_cancellations;
-        self.registers_purged_under_load += run.registers_purged_under_load;
-        self.model_calls.iter_mut().zip(run.model_calls).for_each(|(total, calls)| *total += calls);
-        self.model_histories += run.model_histories;
-        self.model_histories_cut_short += run.model_histories_cut_short;
-        self.excuses.iter_mut().zip(run.excuses).for_each(|(total, count)| *total += count);
-        self.dynamodb.add(&run.dynamodb);
-        self.versions.add(&run.versions);
-        self.feed.add(&run.feed);
-        self.backups.add(&run.backups);
-        self.sites.add(&run.sites);
-        self.http_retries += run.http_retries;
-        self.model_client_crashes += run.model_client_crashes;
-        self.patches += run.patches;
-        self.touches += run.touches;
-        self.restores += run.restores;
-        self.liveness_probes += run.liveness_probes;
-        self.scans += run.scans;
-        self.ranges += run.ranges;
-        self.ordered_pages += run.ordered_pages;
-        self.failures += run.failures;
-        self.timeouts += run.timeouts;
-        self.virtual_ms += run.virtual_ms;
-        self.items += run.items;
-        self.hinted_writes += run.hinted_writes;
-        self.key_hints_lost += run.key_hints_lost;
-        self.key_hints_delivered_max = self.key_hints_delivered_max.max(run.key_hints_delivered_max);
-        self.key_hints_dropped_max = self.key_hints_dropped_max.max(run.key_hints_dropped_max);
-        self.files_written_max = self.files_written_max.max(run.files_written_max);
-        self.files_orphaned_max = self.files_orphaned_max.max(run.files_orphaned_max);
-        self.files_corrupt_max = self.files_corrupt_max.max(run.files_corrupt_max);
-        self.exchanges_deferred_max = self.exchanges_deferred_max.max(run.exchanges_deferred_max);
-        self.address_changes += run.address_changes;
-        self.rollbacks += run.rollbacks;
-        self.formats_enabled += run.formats_enabled;
-        self.clones += run.clones;
-        self.clones_admitted += run.clones_admitted;
-        self.clones_rejected += run.clones_rejected;
-        self.purged += run.purged;
-        self.purged_under_load += run.purged_under_load;
-        self.fenced_disks += run.fenced_disks;
-        self.repaired_nodes += run.repaired_nodes;
-        self.accepted_losses += run.accepted_losses;
-        self.bad_blocks += run.bad_blocks;
-        self.hint_discards += run.hint_discards;
-        self.feed_discards += run.feed_discards;
-        self.stops_allowed += run.stops_allowed;
-        self.stops_refused += run.stops_refused;
-        self.majority_losses += run.majority_losses;
-        self.short_rollbacks += run.short_rollbacks;
-        self.expired += run.expired;
-        self.batches += run.batches;
-        self.pruned += run.pruned;
-        self.gc_chunks += run.gc_chunks;
-        self.versions_max = self.versions_max.max(run.versions_max);
-        self.concurrent_overwrites_max = self.concurrent_overwrites_max.max(run.concurrent_overwrites_max);
     }
 }
 

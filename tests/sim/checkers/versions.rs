@@ -18,6 +18,7 @@ use quorate_model::objects::{BucketName, ObjectName, VersionId};
 
 use super::violation::Checker;
 use crate::cluster::SimCluster;
+use crate::counters::counters;
 
 /// The number of states after which the search fails. A correct history takes a few thousand at most.
 const STATES_MAX: usize = 100_000;
@@ -442,29 +443,30 @@ pub(crate) fn check_backup(sim: &mut SimCluster, period: &Range<u64>, saved: &Sa
     }
 }
 
-/// The calls on versioned buckets that were checked.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct VersionStats {
-    /// The number of acknowledged puts and markers with an ID.
-    pub added: u64,
-    /// The number of acknowledged puts and deletes that replaced the `null` version.
-    pub unversioned: u64,
-    /// The number of acknowledged deletes by ID.
-    pub removed: u64,
-    /// The number of acknowledged changes of tags.
-    pub tagged: u64,
-    /// The number of writes whose condition did not hold.
-    pub refused: u64,
-    /// The number of writes whose outcome stayed unknown.
-    pub unknown: u64,
-    /// The number of reads, of which a listing has one for each version.
-    pub reads: u64,
-    /// The number of writes that were answered on a retry.
-    pub retried: u64,
-    /// The number of deletes by lifecycle rules.
-    pub expired: u64,
-    /// The number of versions that backups have read.
-    pub saved: u64,
+counters! {
+    /// The calls on versioned buckets that were checked.
+    pub struct VersionStats {
+        /// The number of acknowledged puts and markers with an ID.
+        pub added: u64,
+        /// The number of acknowledged puts and deletes that replaced the `null` version.
+        pub unversioned: u64,
+        /// The number of acknowledged deletes by ID.
+        pub removed: u64,
+        /// The number of acknowledged changes of tags.
+        pub tagged: u64,
+        /// The number of writes whose condition did not hold.
+        pub refused: u64,
+        /// The number of writes whose outcome stayed unknown.
+        pub unknown: u64,
+        /// The number of reads, of which a listing has one for each version.
+        pub reads: u64,
+        /// The number of writes that were answered on a retry.
+        pub retried: u64,
+        /// The number of deletes by lifecycle rules.
+        pub expired: u64,
+        /// The number of versions that backups have read.
+        pub saved: u64,
+    }
 }
 
 impl VersionStats {
@@ -480,18 +482,5 @@ impl VersionStats {
                 Action::Read(..) | Action::NoContent(_) | Action::ReadAll(_) => &mut self.reads,
             } += 1;
         }
-    }
-
-    pub(crate) const fn add(&mut self, run: &Self) {
-        self.added += run.added;
-        self.unversioned += run.unversioned;
-        self.removed += run.removed;
-        self.tagged += run.tagged;
-        self.refused += run.refused;
-        self.unknown += run.unknown;
-        self.reads += run.reads;
-        self.retried += run.retried;
-        self.expired += run.expired;
-        self.saved += run.saved;
     }
 }

@@ -14,6 +14,7 @@ use super::options::{MBIT, RTT_MS, SiteScenario};
 use crate::checkers::convergence::pending_rebalance;
 use crate::checkers::violation::Checker;
 use crate::cluster::SimCluster;
+use crate::counters::counters;
 use crate::disk::DiskImage;
 use crate::event::{MS, SimEvent};
 use crate::network::parse_frame;
@@ -63,46 +64,31 @@ const TIMED_STEPS: [Step; ROUND_TRIPS.len()] = {
     steps
 };
 
-/// The counters of the links between sites, and of the scripted scenarios.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SiteStats {
-    /// The number of bytes sent between sites.
-    pub bytes: u64,
-    /// The number of frames that found their send queue full.
-    pub refused_frames: u64,
-    /// The number of requests of a script.
-    pub requests: u64,
-    /// The number of small requests among them that failed.
-    pub failed_requests: u64,
-    /// The number of attempts to write a chunk that failed.
-    pub failed_chunk_attempts: u64,
-    /// The number of puts with a majority quorum whose copies were all in one site.
-    pub puts_in_one_site: u64,
-    /// The number of bytes that a script has uploaded, or that its new or rebuilt node has received.
-    pub payload_bytes: u64,
-    /// The number of bytes in the puts that failed in an overload. Their coordinators still replicate them later.
-    pub excess_bytes: u64,
-    /// The number of bytes sent between sites for that, until all owners had all data.
-    pub cost_bytes: u64,
-    /// The duration of the uploads, or the time that a node or a site needed to catch up, in milliseconds.
-    pub duration_ms: u64,
-    /// The highest median latency of the writes to an item that all sites share, in milliseconds.
-    pub shared_write_ms: u64,
-}
-
-impl SiteStats {
-    pub(crate) fn add(&mut self, run: &Self) {
-        self.bytes += run.bytes;
-        self.refused_frames += run.refused_frames;
-        self.requests += run.requests;
-        self.failed_requests += run.failed_requests;
-        self.failed_chunk_attempts += run.failed_chunk_attempts;
-        self.puts_in_one_site += run.puts_in_one_site;
-        self.payload_bytes += run.payload_bytes;
-        self.excess_bytes += run.excess_bytes;
-        self.cost_bytes += run.cost_bytes;
-        self.duration_ms += run.duration_ms;
-        self.shared_write_ms = self.shared_write_ms.max(run.shared_write_ms);
+counters! {
+    /// The counters of the links between sites, and of the scripted scenarios.
+    pub struct SiteStats {
+        /// The number of bytes sent between sites.
+        pub bytes: u64,
+        /// The number of frames that found their send queue full.
+        pub refused_frames: u64,
+        /// The number of requests of a script.
+        pub requests: u64,
+        /// The number of small requests among them that failed.
+        pub failed_requests: u64,
+        /// The number of attempts to write a chunk that failed.
+        pub failed_chunk_attempts: u64,
+        /// The number of puts with a majority quorum whose copies were all in one site.
+        pub puts_in_one_site: u64,
+        /// The number of bytes that a script has uploaded, or that its new or rebuilt node has received.
+        pub payload_bytes: u64,
+        /// The number of bytes in the puts that failed in an overload. Their coordinators still replicate them later.
+        pub excess_bytes: u64,
+        /// The number of bytes sent between sites for that, until all owners had all data.
+        pub cost_bytes: u64,
+        /// The duration of the uploads, or the time that a node or a site needed to catch up, in milliseconds.
+        pub duration_ms: u64,
+        /// The highest median latency of the writes to an item that all sites share, in milliseconds.
+        pub shared_write_ms: u64 => max,
     }
 }
 
