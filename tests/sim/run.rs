@@ -54,7 +54,6 @@ const QUIET_NS: u64 = 1_000 * MS;
 const AUDITS_PER_ITEM: usize = 2;
 
 /// The top-level driver of one simulation run, which feeds scheduled events to the simulated cluster and its workloads.
-#[derive(Debug)]
 pub(crate) struct Simulation {
     pub(crate) sim: SimCluster,
     pub(crate) admins: AdminWorkload,

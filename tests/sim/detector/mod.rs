@@ -4,7 +4,7 @@
 //! scaling costs with thousands. This simulation therefore runs only the failure detector of each node.
 //!
 //! ```text
-//!   scenario --kill, restart, cut, overload--> network --datagrams, late or lost--> detectors
+//!   scenario ---kill, restart, overload------> network --datagrams, late or lost--> detectors
 //!                                                |  <--sends, verdicts, fetches-------'
 //!                                              stats: false positives, detection times, bytes
 //! ```
@@ -15,10 +15,8 @@
 //! to the node that the problem is local.
 
 mod network;
-mod swim;
 mod targets;
 
-pub use network::{DetectorNetwork, DetectorSettings, DetectorStats};
 pub use targets::{
     DetectorScenario, TargetResult, measure_detection, measure_dissemination, measure_false_positives,
     measure_large_cluster,

@@ -1,14 +1,14 @@
 //! The simulated network that connects failure detectors, injects faults and collects stats.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::fmt;
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::membership::{MemberIds, MemberState};
-use quorate_protocol::types::Instant;
+use quorate_protocol::membership::{GossipOutput, MemberIds, MemberState, Membership, MembershipConfig, SyncTopic};
+use quorate_protocol::types::{BootGeneration, Instant, NodeId};
 
-use super::swim::{DetectorOutput, SwimDetector};
+use crate::event::MS;
 use crate::event_queue::EventQueue;
 use crate::rng::SimRng;
 
@@ -16,66 +16,33 @@ use crate::rng::SimRng;
 /// dropped.
 const INBOX_MAX: usize = 1_024;
 /// The time that a restarted node takes to reconnect to its peers. It models a handshake under load.
-const HANDSHAKE_NS: u64 = 200_000_000;
-
-/// The cluster size, network quality and overload parameters of a failure detector simulation.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DetectorSettings {
-    /// The number of members. They are numbered from 0.
-    pub nodes: u32,
-    /// The number of overloaded members. They are the ones with the lowest numbers.
-    pub overloaded: u32,
-    /// The datagram loss rate, in parts per million.
-    pub loss: u32,
-    /// The minimum and maximum one-way latency. One datagram in a hundred takes up to 50 times as long.
-    pub latency: (Duration, Duration),
-    /// The minimum and maximum duration of an overloaded node's stall.
-    pub asleep: (Duration, Duration),
-    /// The minimum and maximum time that an overloaded node runs between stalls.
-    pub awake: (Duration, Duration),
-    /// The maximum time that an overloaded node takes to process one datagram.
-    pub handling_time: Duration,
-}
-
-impl DetectorSettings {
-    /// Returns the settings for a LAN with 1% datagram loss and no overloaded members.
-    #[must_use]
-    pub const fn new(nodes: u32) -> Self {
-        Self {
-            nodes,
-            overloaded: 0,
-            loss: 10_000,
-            latency: (Duration::from_micros(200), Duration::from_millis(2)),
-            asleep: (Duration::from_millis(500), Duration::from_secs(12)),
-            awake: (Duration::from_millis(5), Duration::from_millis(500)),
-            handling_time: Duration::from_millis(5),
-        }
-    }
-}
+const HANDSHAKE_NS: u64 = 200 * MS;
+/// The datagram loss rate, in parts per million.
+const LOSS: u32 = 10_000;
+/// The one-way latency. One datagram in a hundred takes up to 50 times as long.
+const LATENCY_NS: RangeInclusive<u64> = 200_000..=2 * MS;
+/// The duration of an overloaded node's stall.
+const ASLEEP_NS: RangeInclusive<u64> = 500 * MS..=12_000 * MS;
+/// The time that an overloaded node runs between stalls.
+const AWAKE_NS: RangeInclusive<u64> = 5 * MS..=500 * MS;
+/// The time that an overloaded node takes to process one datagram.
+const HANDLING_NS: RangeInclusive<u64> = 0..=5 * MS;
 
 /// Traffic and false-positive counters of a failure detector simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct DetectorStats {
+pub(super) struct DetectorStats {
     /// The number of simulation events processed.
-    pub events: u64,
-    /// The number of datagrams sent, including lost ones.
-    pub datagrams: u64,
+    pub(super) events: u64,
     /// The total size of the datagrams sent, in bytes.
-    pub bytes: u64,
-    /// The size of the largest datagram, in bytes.
-    pub bytes_max: u64,
-    /// The number of membership tables fetched.
-    pub fetches: u64,
+    pub(super) bytes: u64,
     /// The total size of the fetched membership tables, in bytes.
-    pub fetched_bytes: u64,
+    pub(super) fetched_bytes: u64,
     /// The number of times that a healthy node declared a healthy, running node unreachable.
-    pub false_positives: u64,
+    pub(super) false_positives: u64,
     /// The number of times that an overloaded node declared a healthy, running node unreachable.
-    pub false_positives_by_overloaded: u64,
-    /// The number of times that a healthy node suspected a healthy, running node.
-    pub suspicions: u64,
+    pub(super) false_positives_by_overloaded: u64,
     /// The number of times that a healthy node declared an overloaded node unreachable. This is not a false positive.
-    pub overloaded_unreachable: u64,
+    pub(super) overloaded_unreachable: u64,
 }
 
 /// A scheduled event in the failure detector simulation.
@@ -90,7 +57,7 @@ enum DetectorEvent {
 
 /// A member in the failure detector simulation: its detector, timer and datagram inbox.
 struct DetectorNode {
-    detector: Option<SwimDetector>,
+    detector: Option<Membership>,
     /// A counter incremented on every start and stop, so that events for an earlier process are ignored.
     incarnation: u32,
     generation: u64,
@@ -104,8 +71,11 @@ struct DetectorNode {
 }
 
 /// A simulated cluster of failure detectors that exchange datagrams in virtual time.
-pub struct DetectorNetwork {
-    settings: DetectorSettings,
+pub(super) struct DetectorNetwork {
+    /// The number of members. They are numbered from 0.
+    size: u32,
+    /// The number of overloaded members. They are the ones with the lowest numbers.
+    overloaded: u32,
     roster: MemberIds,
     events: EventQueue<DetectorEvent>,
     now: u64,
@@ -113,8 +83,6 @@ pub struct DetectorNetwork {
     load_rng: SimRng,
     seed_rng: SimRng,
     nodes: Vec<DetectorNode>,
-    /// The members that a network partition separates from the rest of the cluster.
-    cut: BTreeSet<u32>,
     tracker: Option<PropagationTracker>,
     stats: DetectorStats,
 }
@@ -131,24 +99,11 @@ struct PropagationTracker {
     times: Vec<u64>,
 }
 
-impl fmt::Debug for DetectorNetwork {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DetectorNetwork")
-            .field("settings", &self.settings)
-            .field("stats", &self.stats)
-            .finish_non_exhaustive()
-    }
-}
-
 impl DetectorNetwork {
     /// Creates a simulated cluster in which all members start simultaneously, already connected to each other.
-    ///
-    /// # Panics
-    ///
-    /// Panics unless `settings.overloaded` is less than `settings.nodes`.
     #[must_use]
-    pub fn new(seed: u64, settings: DetectorSettings) -> Self {
-        assert!(settings.overloaded < settings.nodes, "at least one node must not be overloaded");
+    pub(super) fn new(seed: u64, size: u32, overloaded: u32) -> Self {
+        assert!(overloaded < size, "at least one node must not be overloaded");
         let sim_node = |_| DetectorNode {
             detector: None,
             incarnation: 0,
@@ -159,35 +114,34 @@ impl DetectorNetwork {
             inbox: VecDeque::new(),
         };
         let mut network = Self {
-            nodes: (0..settings.nodes).map(sim_node).collect(),
-            roster: SwimDetector::roster(settings.nodes),
+            nodes: (0..size).map(sim_node).collect(),
+            roster: MemberIds::new((0..size).map(node_id)),
             events: EventQueue::new(),
             now: 0,
             network_rng: SimRng::new(seed, "network"),
             load_rng: SimRng::new(seed, "load"),
             seed_rng: SimRng::new(seed, "seeds"),
-            cut: BTreeSet::new(),
             tracker: None,
             stats: DetectorStats::default(),
-            settings,
+            size,
+            overloaded,
         };
-        let nodes = network.settings.nodes;
-        for node in 0..nodes {
+        for node in 0..size {
             network.start(node);
             let sim_node = network.node_mut(node);
             sim_node.linked = true;
             // Bring up all links of one detector before the next, for CPU cache locality.
             if let Some(detector) = &mut sim_node.detector {
-                for other in (0..nodes).filter(|other| *other != node) {
-                    detector.handle_link(Instant::from_nanos(0), other, true);
+                for other in (0..size).filter(|other| *other != node) {
+                    detector.handle_link(Instant::from_nanos(0), node_id(other), true);
                 }
             }
-            if node < network.settings.overloaded {
-                let at = network.random_nanos(network.settings.awake);
+            if node < overloaded {
+                let at = network.random_nanos(AWAKE_NS);
                 network.events.push(at, DetectorEvent::Sleep { node });
             }
         }
-        for node in 0..nodes {
+        for node in 0..size {
             network.drain_outputs(node);
         }
         network
@@ -195,18 +149,12 @@ impl DetectorNetwork {
 
     /// Returns the counters accumulated since the simulation started.
     #[must_use]
-    pub fn stats(&self) -> DetectorStats {
+    pub(super) fn stats(&self) -> DetectorStats {
         self.stats
     }
 
-    /// Returns the virtual time since the simulation started.
-    #[must_use]
-    pub fn now(&self) -> Duration {
-        Duration::from_nanos(self.now)
-    }
-
     /// Stops a member without notifying its peers. Its connections still appear open, as they do when a machine dies.
-    pub fn kill(&mut self, node: u32) {
+    pub(super) fn kill(&mut self, node: u32) {
         let sim_node = self.node_mut(node);
         sim_node.detector = None;
         sim_node.incarnation += 1;
@@ -216,15 +164,15 @@ impl DetectorNetwork {
 
     /// Restarts a member and increments its boot counter. Its connections close and are reestablished after a handshake
     /// delay.
-    pub fn restart(&mut self, node: u32) {
+    pub(super) fn restart(&mut self, node: u32) {
         self.kill(node);
         self.start(node);
         self.node_mut(node).linked = false;
         self.drain_outputs(node);
         let now = self.instant();
-        for other in (0..self.settings.nodes).filter(|other| *other != node) {
+        for other in (0..self.size).filter(|other| *other != node) {
             if let Some(detector) = &mut self.nodes[other as usize].detector {
-                detector.handle_link(now, node, false);
+                detector.handle_link(now, node_id(node), false);
             }
             self.drain_outputs(other);
         }
@@ -232,23 +180,13 @@ impl DetectorNetwork {
         self.events.push(self.now + HANDSHAKE_NS, DetectorEvent::LinksUp { node, incarnation });
     }
 
-    /// Moves a member to the isolated side of a network partition, or back if `cut` is false. Its connections stay
-    /// open.
-    pub fn cut(&mut self, node: u32, cut: bool) {
-        if cut {
-            self.cut.insert(node)
-        } else {
-            self.cut.remove(&node)
-        };
-    }
-
     /// Starts measuring how long the other members take to declare `subject` unreachable.
-    pub fn track_death(&mut self, subject: u32) {
+    pub(super) fn track_death(&mut self, subject: u32) {
         self.track(subject, None);
     }
 
     /// Starts measuring how long the other members take to learn the current boot generation of `subject`.
-    pub fn track_generation(&mut self, subject: u32) {
+    pub(super) fn track_generation(&mut self, subject: u32) {
         let generation = self.node(subject).generation;
         self.track(subject, Some(generation));
     }
@@ -256,7 +194,7 @@ impl DetectorNetwork {
     /// Returns the time until `percent` percent of the other running members learned of the tracked failure or restart,
     /// or `None` if too few have so far.
     #[must_use]
-    pub fn propagation_time(&self, percent: usize) -> Option<Duration> {
+    pub(super) fn propagation_time(&self, percent: usize) -> Option<Duration> {
         let tracker = self.tracker.as_ref()?;
         let running =
             (0..).zip(&self.nodes).filter(|(node, sim_node)| *node != tracker.subject && sim_node.detector.is_some());
@@ -265,8 +203,8 @@ impl DetectorNetwork {
     }
 
     /// Runs the simulation for the given amount of virtual time.
-    pub fn run(&mut self, time: Duration) {
-        let end = self.now + nanos(time);
+    pub(super) fn run(&mut self, time: Duration) {
+        let end = self.now + u64::try_from(time.as_nanos()).expect("a scenario lasts minutes");
         while let Some((at, event)) = self.events.pop() {
             if at > end {
                 self.events.push(at, event);
@@ -301,7 +239,7 @@ impl DetectorNetwork {
                 }
                 self.drain_outputs(node);
             }
-            DetectorEvent::Deliver { from, to, bytes } if to < self.settings.overloaded => {
+            DetectorEvent::Deliver { from, to, bytes } if to < self.overloaded => {
                 let at = self.now;
                 let sim_node = self.node_mut(to);
                 if sim_node.inbox.len() < INBOX_MAX && sim_node.detector.is_some() {
@@ -314,7 +252,7 @@ impl DetectorNetwork {
             }
             DetectorEvent::Deliver { from, to, bytes } => {
                 if let Some(detector) = &mut self.node_mut(to).detector {
-                    detector.handle_datagram(now, from, &bytes);
+                    detector.handle_datagram(now, node_id(from), &bytes);
                 }
                 self.drain_outputs(to);
             }
@@ -322,14 +260,14 @@ impl DetectorNetwork {
                 if self.node(to).incarnation == incarnation
                     && let Some(detector) = &mut self.node_mut(to).detector
                 {
-                    detector.handle_table(now, from, &bytes);
+                    detector.handle_table(now, node_id(from), &bytes);
                 }
                 self.drain_outputs(to);
             }
             DetectorEvent::ProcessInbox { node } => self.process_inbox(node),
             DetectorEvent::Sleep { node } => {
-                let wakes = self.now + self.random_nanos(self.settings.asleep);
-                let sleeps = wakes + self.random_nanos(self.settings.awake);
+                let wakes = self.now + self.random_nanos(ASLEEP_NS);
+                let sleeps = wakes + self.random_nanos(AWAKE_NS);
                 self.node_mut(node).busy_until = wakes;
                 self.events.push(sleeps, DetectorEvent::Sleep { node });
             }
@@ -344,7 +282,7 @@ impl DetectorNetwork {
     /// Processes one datagram from an overloaded node's inbox, or reschedules if the node is still busy.
     fn process_inbox(&mut self, node: u32) {
         let now = self.now;
-        let handling = self.load_rng.between(0, nanos(self.settings.handling_time));
+        let handling = self.random_nanos(HANDLING_NS);
         let sim_node = self.node_mut(node);
         if sim_node.busy_until > now {
             let at = sim_node.busy_until;
@@ -355,7 +293,7 @@ impl DetectorNetwork {
         sim_node.busy_until = now + handling;
         let next = (!sim_node.inbox.is_empty()).then_some(sim_node.busy_until);
         if let Some(detector) = &mut sim_node.detector {
-            detector.handle_datagram(Instant::from_nanos(now), from, &bytes);
+            detector.handle_datagram(Instant::from_nanos(now), node_id(from), &bytes);
         }
         if let Some(next) = next {
             self.events.push(next, DetectorEvent::ProcessInbox { node });
@@ -365,12 +303,15 @@ impl DetectorNetwork {
 
     /// Executes a detector's I/O requests, records its state changes and schedules its next tick.
     fn drain_outputs(&mut self, node: u32) {
-        let outputs = self.node_mut(node).detector.as_mut().map(SwimDetector::drain).unwrap_or_default();
+        let outputs: Vec<_> = self.node_mut(node).detector.iter_mut().flat_map(Membership::drain).collect();
         for output in outputs {
             match output {
-                DetectorOutput::Send { to, bytes } => self.send(node, to, bytes),
-                DetectorOutput::Changed { node: subject, state } => self.record_state_change(node, subject, state),
-                DetectorOutput::Fetch { from } => self.fetch(node, from),
+                GossipOutput::Send { to, bytes } => self.send(node, node_index(to), bytes),
+                GossipOutput::Changed { node: subject, state } => {
+                    self.record_state_change(node, node_index(subject), state);
+                }
+                GossipOutput::Fetch { from, topic: SyncTopic::Table } => self.fetch(node, node_index(from)),
+                GossipOutput::Fetch { topic: SyncTopic::Roster | SyncTopic::Layout, .. } => {}
             }
         }
         self.poll_generation(node);
@@ -384,11 +325,9 @@ impl DetectorNetwork {
     }
 
     fn send(&mut self, from: u32, to: u32, bytes: Bytes) {
-        self.stats.datagrams += 1;
         self.stats.bytes += bytes.len() as u64;
-        self.stats.bytes_max = self.stats.bytes_max.max(bytes.len() as u64);
-        let lost = self.network_rng.chance(self.settings.loss);
-        if lost || self.is_cut(from, to) || to >= self.settings.nodes {
+        let lost = self.network_rng.chance(LOSS);
+        if lost || to >= self.size {
             return;
         }
         if !self.node(from).linked || !self.node(to).linked {
@@ -399,17 +338,15 @@ impl DetectorNetwork {
     }
 
     fn delay(&mut self) -> u64 {
-        let (low, high) = self.settings.latency;
-        let delay = self.network_rng.between(nanos(low), nanos(high));
+        let delay = self.network_rng.between(*LATENCY_NS.start(), *LATENCY_NS.end());
         if self.network_rng.chance(10_000) { delay * self.network_rng.between(1, 50) } else { delay }
     }
 
     fn fetch(&mut self, node: u32, from: u32) {
-        if self.is_cut(from, node) || !self.node(from).linked || !self.node(node).linked {
+        if !self.node(from).linked || !self.node(node).linked {
             return;
         }
-        let Some(bytes) = self.node(from).detector.as_ref().map(SwimDetector::table) else { return };
-        self.stats.fetches += 1;
+        let Some(bytes) = self.node(from).detector.as_ref().map(Membership::table_record) else { return };
         self.stats.fetched_bytes += bytes.len() as u64;
         // A fetch takes one round trip, after any stall on either side has ended.
         let free = self.node(from).busy_until.max(self.node(node).busy_until).max(self.now);
@@ -419,18 +356,16 @@ impl DetectorNetwork {
     }
 
     fn record_state_change(&mut self, observer: u32, subject: u32, state: MemberState) {
-        let overloaded = self.settings.overloaded;
+        let overloaded = self.overloaded;
         // A restarted member really is unreachable until its links are up.
         let is_responsive = self.node(subject).detector.is_some() && self.node(subject).linked;
-        let is_false_positive =
-            subject >= overloaded && is_responsive && !self.cut.contains(&subject) && !self.cut.contains(&observer);
+        let is_false_positive = subject >= overloaded && is_responsive;
         match state {
             MemberState::Unreachable if is_false_positive && observer >= overloaded => self.stats.false_positives += 1,
             MemberState::Unreachable if is_false_positive => self.stats.false_positives_by_overloaded += 1,
             MemberState::Unreachable if subject < overloaded && observer >= overloaded => {
                 self.stats.overloaded_unreachable += 1;
             }
-            MemberState::Suspect if is_false_positive && observer >= overloaded => self.stats.suspicions += 1,
             MemberState::Alive | MemberState::Suspect | MemberState::Unreachable => {}
         }
         let now = self.now;
@@ -456,10 +391,9 @@ impl DetectorNetwork {
         let Some(generation) = tracker.generation else { return };
         let informed = &mut tracker.informed[node as usize];
         let detector = self.nodes[node as usize].detector.as_ref();
-        if node != tracker.subject
-            && !*informed
-            && detector.is_some_and(|d| d.generation(tracker.subject) >= Some(generation))
-        {
+        let version = detector.and_then(|detector| detector.version(node_id(tracker.subject)));
+        let is_known = version.is_some_and(|version| version.generation().as_u64() >= generation);
+        if node != tracker.subject && !*informed && is_known {
             *informed = true;
             tracker.times.push(self.now);
         }
@@ -468,7 +402,9 @@ impl DetectorNetwork {
     fn start(&mut self, node: u32) {
         let seed = self.seed_rng.seed();
         let generation = self.node(node).generation + 1;
-        let detector = SwimDetector::start(&self.roster, node, generation, seed, self.instant());
+        let config = MembershipConfig::default();
+        let boot = BootGeneration::new(generation);
+        let detector = Membership::new(config, node_id(node), boot, self.roster.clone(), seed, self.instant());
         let sim_node = self.node_mut(node);
         sim_node.generation = generation;
         sim_node.incarnation += 1;
@@ -479,11 +415,11 @@ impl DetectorNetwork {
     fn link_to_all(&mut self, node: u32) {
         let now = self.instant();
         self.node_mut(node).linked = true;
-        for other in (0..self.settings.nodes).filter(|other| *other != node) {
+        for other in (0..self.size).filter(|other| *other != node) {
             for (here, there) in [(node, other), (other, node)] {
                 let both = self.node(here).detector.is_some() && self.node(there).detector.is_some();
                 if let Some(detector) = self.node_mut(here).detector.as_mut().filter(|_| both) {
-                    detector.handle_link(now, there, true);
+                    detector.handle_link(now, node_id(there), true);
                 }
             }
             self.drain_outputs(other);
@@ -491,12 +427,8 @@ impl DetectorNetwork {
         self.drain_outputs(node);
     }
 
-    fn is_cut(&self, one: u32, other: u32) -> bool {
-        !self.cut.is_empty() && self.cut.contains(&one) != self.cut.contains(&other)
-    }
-
-    fn random_nanos(&mut self, range: (Duration, Duration)) -> u64 {
-        self.load_rng.between(nanos(range.0), nanos(range.1))
+    fn random_nanos(&mut self, range: RangeInclusive<u64>) -> u64 {
+        self.load_rng.between(*range.start(), *range.end())
     }
 
     fn instant(&self) -> Instant {
@@ -512,6 +444,10 @@ impl DetectorNetwork {
     }
 }
 
-fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+fn node_id(number: u32) -> NodeId {
+    NodeId::new(u128::from(number) << 96)
+}
+
+fn node_index(id: NodeId) -> u32 {
+    u32::try_from(id.as_u128() >> 96).expect("the upper 32 bits of a node ID fit in a u32")
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{DetectorNetwork, DetectorSettings};
+use super::network::DetectorNetwork;
 
 /// A full-size benchmark scenario for a failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl DetectorScenario {
 /// Measures how often healthy members declare healthy members unreachable while some others are overloaded.
 #[must_use]
 pub fn measure_false_positives(seed: u64, nodes: u32, overloaded: u32, time: Duration) -> TargetResult {
-    let mut network = DetectorNetwork::new(seed, DetectorSettings { overloaded, ..DetectorSettings::new(nodes) });
+    let mut network = DetectorNetwork::new(seed, nodes, overloaded);
     network.run(time);
     let stats = network.stats();
     TargetResult {
@@ -79,7 +79,7 @@ pub fn measure_false_positives(seed: u64, nodes: u32, overloaded: u32, time: Dur
 /// Kills `deaths` members, one at a time, and measures how long the cluster takes to detect each failure.
 #[must_use]
 pub fn measure_detection(seed: u64, nodes: u32, deaths: u32) -> TargetResult {
-    let mut network = DetectorNetwork::new(seed, DetectorSettings::new(nodes));
+    let mut network = DetectorNetwork::new(seed, nodes, 0);
     network.run(WARMUP);
     run_deaths(&mut network, nodes, deaths)
 }
@@ -146,11 +146,11 @@ pub fn measure_dissemination(seed: u64, smaller: &[u32], large: u32) -> Vec<Targ
     let mut sizes = smaller.to_vec();
     let mut rates = Vec::new();
     for nodes in smaller {
-        let mut network = DetectorNetwork::new(seed, DetectorSettings::new(*nodes));
+        let mut network = DetectorNetwork::new(seed, *nodes, 0);
         network.run(WARMUP);
         rates.push(traffic_rates(&mut network, *nodes));
     }
-    let mut network = DetectorNetwork::new(seed, DetectorSettings::new(large));
+    let mut network = DetectorNetwork::new(seed, large, 0);
     network.run(WARMUP);
     sizes.push(large);
     rates.push(traffic_rates(&mut network, large));
@@ -175,7 +175,7 @@ pub fn measure_dissemination(seed: u64, smaller: &[u32], large: u32) -> Vec<Targ
 /// Simulates a cluster of thousands of nodes and checks that all of them detect a failure, without false positives.
 #[must_use]
 pub fn measure_large_cluster(seed: u64, nodes: u32, time: Duration) -> TargetResult {
-    let mut network = DetectorNetwork::new(seed, DetectorSettings::new(nodes));
+    let mut network = DetectorNetwork::new(seed, nodes, 0);
     network.run(time.saturating_sub(3 * DEATH_LIMIT));
     network.kill(nodes / 2);
     network.track_death(nodes / 2);

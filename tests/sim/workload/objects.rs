@@ -103,12 +103,6 @@ struct ObjectSession {
     stalled_until: u64,
 }
 
-impl fmt::Debug for ObjectSession {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ObjectSession").field("store", &self.store).finish_non_exhaustive()
-    }
-}
-
 /// An operation that a simulated client performs on an object.
 #[derive(Debug, Clone, Copy)]
 enum ObjectAction {
@@ -125,7 +119,6 @@ enum ObjectAction {
 }
 
 /// The simulator's workload for testing the S3-style object store, made up of clients and garbage collectors.
-#[derive(Debug)]
 pub(crate) struct ObjectWorkload {
     rng: SimRng,
     /// The state of each object client and garbage collector, by session index.

@@ -3,7 +3,6 @@
 //! In the seeds that have it, all other clients of ordinary tables use ordered tables too. The black-box checker takes
 //! a page for a strict read of every item that it covers, and an omitted item for an absent one.
 
-use std::fmt;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
@@ -56,12 +55,6 @@ pub(crate) struct OrderedScanner {
     next: Option<TableScan>,
     page: Option<PendingPage>,
     resume_at: u64,
-}
-
-impl fmt::Debug for OrderedScanner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OrderedScanner").field("next", &self.next).finish_non_exhaustive()
-    }
 }
 
 impl OrderedScanner {

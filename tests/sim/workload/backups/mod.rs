@@ -7,7 +7,6 @@
 pub(crate) mod copy;
 pub(crate) mod options;
 
-use std::fmt;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
@@ -72,12 +71,6 @@ struct BackupClient {
 pub(crate) struct BackupWorkload {
     clients: Vec<BackupClient>,
     timer: TurnTimer,
-}
-
-impl fmt::Debug for BackupWorkload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BackupWorkload").finish_non_exhaustive()
-    }
 }
 
 impl BackupWorkload {

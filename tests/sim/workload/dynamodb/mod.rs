@@ -15,7 +15,6 @@ pub(crate) mod transfers;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
@@ -64,12 +63,6 @@ pub(crate) struct DynamoDbWorkload {
     /// The times for which a step is scheduled.
     steps: BTreeSet<u64>,
     is_checked: bool,
-}
-
-impl fmt::Debug for DynamoDbWorkload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DynamoDbWorkload").finish_non_exhaustive()
-    }
 }
 
 impl DynamoDbWorkload {

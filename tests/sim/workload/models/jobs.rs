@@ -149,12 +149,6 @@ pub(super) struct JobScript {
     work: Option<Arc<Work>>,
 }
 
-impl std::fmt::Debug for JobScript {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("JobScript").field("work", &self.work).finish_non_exhaustive()
-    }
-}
-
 impl JobScript {
     pub(super) fn start(&mut self, sim: &mut SimCluster) {
         let order = ScanOrder::of(sim.layout());

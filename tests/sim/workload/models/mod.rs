@@ -13,7 +13,6 @@ mod objects;
 pub(crate) mod options;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -112,14 +111,7 @@ impl Client {
     }
 }
 
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("key", &self.key.address).finish_non_exhaustive()
-    }
-}
-
 /// The simulated clients of the data models, and the history of each key.
-#[derive(Debug)]
 pub(crate) struct ModelWorkload {
     rng: SimRng,
     /// The clients by session index.

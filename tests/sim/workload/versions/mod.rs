@@ -12,7 +12,6 @@ pub(crate) mod options;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -126,12 +125,6 @@ pub(crate) struct VersionWorkload {
     /// The time by which the audit must end.
     audit_deadline: u64,
     is_checked: bool,
-}
-
-impl fmt::Debug for VersionWorkload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("VersionWorkload").finish_non_exhaustive()
-    }
 }
 
 impl VersionWorkload {
