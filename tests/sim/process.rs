@@ -210,7 +210,6 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
     let mut reads = Vec::new();
     handle_inputs(sim, shard_id, now, &mut reads);
     loop {
-        let (bug, async_read_chance) = (sim.options.bug, sim.options.disk.async_read);
         let node = &mut sim.nodes[index];
         let sim_shard = &mut node.shards[usize::from(shard_id.shard)];
         let Some(shard) = &mut sim_shard.shard else { return false };
@@ -226,53 +225,37 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
             handle_disk_failure(sim, shard_id.node, "a commit failed: the disk is full");
             return false;
         };
-        let SimNode { shards: sim_shards, disk, .. } = &mut sim.nodes[index];
-        let Some(shard) = &mut sim_shards[usize::from(shard_id.shard)].shard else { return false };
-        let mut shard_disk = ShardDisk {
-            shard: shard_id.shard,
-            disk,
-            rng: &mut sim.disk_rng,
-            reads: &mut reads,
-            async_read_chance,
-            bug,
-        };
+        let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return false };
         let needs_sync = shard.handle_committed(now, sequence, &mut shard_disk);
         if needs_sync {
             request_sync(sim, shard_id, sequence);
         }
         let failed = drain_outputs(sim, shard_id);
-        let SimNode { shards: sim_shards, disk, .. } = &mut sim.nodes[index];
-        let Some(shard) = &mut sim_shards[usize::from(shard_id.shard)].shard else { return false };
-        let mut shard_disk = ShardDisk {
-            shard: shard_id.shard,
-            disk,
-            rng: &mut sim.disk_rng,
-            reads: &mut reads,
-            async_read_chance,
-            bug,
-        };
+        let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return false };
         for (peer, correlation) in failed {
             shard.handle_send_failed(now, peer, correlation, &mut shard_disk);
         }
     }
     // Execute outputs that were released without a commit, for example by an fsync.
     for (peer, correlation) in drain_outputs(sim, shard_id) {
-        let (bug, async_read_chance) = (sim.options.bug, sim.options.disk.async_read);
-        let SimNode { shards: sim_shards, disk, .. } = &mut sim.nodes[index];
-        let Some(shard) = &mut sim_shards[usize::from(shard_id.shard)].shard else { return false };
-        let mut shard_disk = ShardDisk {
-            shard: shard_id.shard,
-            disk,
-            rng: &mut sim.disk_rng,
-            reads: &mut reads,
-            async_read_chance,
-            bug,
-        };
+        let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return false };
         shard.handle_send_failed(now, peer, correlation, &mut shard_disk);
     }
     schedule_reads(sim, shard_id, reads);
     finish_turn(sim, shard_id);
     true
+}
+
+/// Returns a shard and its storage, or `None` if its process has stopped.
+fn running_shard<'a>(
+    sim: &'a mut SimCluster,
+    SimShardId { node, shard }: SimShardId,
+    reads: &'a mut Vec<PendingRead>,
+) -> Option<(&'a mut Shard, ShardDisk<'a>)> {
+    let SimNode { shards, disk, .. } = &mut sim.nodes[usize::from(node)];
+    let async_read_chance = sim.options.disk.async_read;
+    let disk = ShardDisk { shard, disk, rng: &mut sim.disk_rng, reads, async_read_chance, bug: sim.options.bug };
+    Some((shards[usize::from(shard)].shard.as_mut()?, disk))
 }
 
 fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &mut Vec<PendingRead>) {
