@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::{Credentials, ExpectedNode, ReloadableCredentials, Role, TlsError};
-use quorate_protocol::types::{BootGeneration, DiskId, HostPort, NodeId};
-use quorate_protocol::wire::{Hello, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use quorate_protocol::types::{HostPort, NodeId};
+use quorate_protocol::wire::Hello;
 use quorate_transport::{
     BindError, CloseCode, ConnectionPurpose, Session, SessionOptions, TransportStats, connect, resolve, try_each,
 };
@@ -94,19 +94,7 @@ impl Dialer {
 
     /// Returns the handshake message with which the client introduces itself to a node.
     pub(crate) fn hello(&self) -> Hello {
-        Hello {
-            version_min: PROTOCOL_VERSION_MIN,
-            version_max: PROTOCOL_VERSION,
-            cluster: Some(self.credentials.current().cluster()),
-            node: None,
-            generation: BootGeneration::new(0),
-            disk: DiskId::new(0),
-            process: 0,
-            shard_ports: Vec::new(),
-            hash_seed: None,
-            parameters: None,
-            rejoin_sources: Vec::new(),
-        }
+        Hello::of_client(self.credentials.current().cluster())
     }
 
     /// Opens an authenticated QUIC connection to the administrative port at `address`, accepting any node of the

@@ -9,7 +9,7 @@ use quorate_model::item_store::Attempt;
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
 use quorate_protocol::types::{Address, Consistency, Expiry, ExpiryError, Hlc, Strictness, WallTime, WriteId};
-use quorate_protocol::version::{Version, checksum};
+use quorate_protocol::version::Version;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode,
 };
@@ -369,17 +369,8 @@ impl<'a> Put<'a> {
     fn into_request(self) -> Result<PutRequest, ExpiryError> {
         let expires_at = request_expiry(self.ttl, || self.shared.clock.now())?;
         let write_id = self.write_id.unwrap_or_else(|| self.shared.next_write_id());
-        Ok(PutRequest {
-            checksum: checksum(&self.address, write_id, self.mode.is_delete(), &self.value),
-            address: self.address,
-            write_id,
-            mode: self.mode,
-            consistency: self.consistency,
-            token: self.token,
-            value: self.value,
-            expires_at,
-            preserved_time: self.preserved_time,
-        })
+        let request = PutRequest::new(self.address, write_id, self.mode, self.consistency, self.value);
+        Ok(PutRequest { token: self.token, expires_at, preserved_time: self.preserved_time, ..request })
     }
 }
 

@@ -318,17 +318,11 @@ impl FakeCluster {
         let loopback = (Ipv4Addr::LOCALHOST, 0).into();
         let data: Vec<_> = (0..shards).map(|_| endpoint(loopback, ConnectionPurpose::Data).unwrap()).collect();
         let hello = Hello {
-            version_min: PROTOCOL_VERSION,
-            version_max: PROTOCOL_VERSION,
-            cluster: Some(CLUSTER),
             node: Some(node.id),
             generation: BootGeneration::new(1),
             disk: DiskId::new(1),
-            process: 0,
             shard_ports: data.iter().map(|endpoint| endpoint.local_addr().unwrap().port()).collect(),
-            hash_seed: None,
-            parameters: None,
-            rejoin_sources: Vec::new(),
+            ..Hello::of_client(CLUSTER)
         };
         *node.endpoints.lock().unwrap() = data.iter().chain([&control]).cloned().collect();
         self.serve(node, control, ConnectionPurpose::Control, 0, &hello);

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::ring::{Member, Roster};
 use crate::settings::NodeSettings;
 use crate::types::{BootGeneration, Hlc, NodeId, WriteId};
 use crate::version::{Dot, Version, WriteOrigin};
@@ -12,6 +13,23 @@ impl Version {
     #[must_use]
     pub fn sample(dot: Dot, write_id: WriteId) -> Self {
         Self::new(dot, Hlc::ZERO, WriteOrigin::new(write_id, 0), Bytes::new())
+    }
+}
+
+impl Member {
+    /// Returns the member `n{id}`, which has weight 1, no zone and the loopback port 7000 + `id`.
+    #[must_use]
+    pub fn sample(id: u16) -> Self {
+        let address = ([127, 0, 0, 1], 7000 + id).into();
+        Self { id: NodeId::new(id.into()), name: format!("n{id}"), zone: String::new(), weight: 1, address }
+    }
+}
+
+impl Roster {
+    /// Returns the roster of the sample members with these IDs.
+    #[must_use]
+    pub fn sample(ids: impl IntoIterator<Item = u16>) -> Self {
+        Self::new(ids.into_iter().map(Member::sample).collect()).expect("the IDs are distinct")
     }
 }
 

@@ -305,7 +305,7 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::{LayoutNode, Member, Removal, RemovedBy, RingParameters};
+    use crate::ring::{LayoutNode, Removal, RemovedBy, RingParameters};
 
     fn layout_node(id: u128) -> LayoutNode {
         LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 }
@@ -313,14 +313,7 @@ mod tests {
 
     /// Returns node 30's view of a cluster of nodes 20, 30 and 40.
     fn view_of_three() -> View {
-        let member = |id: u16| Member {
-            id: NodeId::new(id.into()),
-            name: format!("n{id}"),
-            zone: String::new(),
-            weight: 1,
-            address: ([127, 0, 0, 1], 7_000 + id).into(),
-        };
-        let roster = Roster::new([20, 30, 40].map(member).to_vec()).unwrap();
+        let roster = Roster::sample([20, 30, 40]);
         let parameters = RingParameters { partitions: 16, replicas: 3, hash_seed: 1 };
         let spec = ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap();
         View::from_spec(NodeId::new(30), &spec, 2, 2).unwrap()

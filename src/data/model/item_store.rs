@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Consistency, Expiry, Instant, PartitionId, Strictness, WallTime, WriteId};
-use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     FailureCode, GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest,
     WriteMode,
@@ -178,9 +177,8 @@ impl QuorumOptions {
         (value, expires_at): (Bytes, Expiry),
         token: Bytes,
     ) -> PutRequest {
-        let checksum = checksum(&address, write_id, mode.is_delete(), &value);
         let consistency = Consistency { required: self.w, strictness: self.strictness };
-        PutRequest { address, write_id, mode, consistency, token, checksum, value, expires_at, preserved_time: None }
+        PutRequest { token, expires_at, ..PutRequest::new(address, write_id, mode, consistency, value) }
     }
 }
 

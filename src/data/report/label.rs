@@ -37,13 +37,7 @@ mod tests {
 
     #[test]
     fn removed_member_with_a_reused_name_is_shown_by_id() {
-        let member = |id: u16, name: &str| Member {
-            id: NodeId::new(id.into()),
-            name: name.to_owned(),
-            zone: String::new(),
-            weight: 1,
-            address: ([127, 0, 0, 1], id).into(),
-        };
+        let member = |id: u16, name: &str| Member { name: name.to_owned(), ..Member::sample(id) };
         let register_members = |registry: MemberRegistry, number, members| {
             registry.with_roster(LayoutId::new(number, 0), &Roster::new(members).unwrap())
         };

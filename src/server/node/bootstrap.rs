@@ -140,19 +140,8 @@ mod tests {
         Store::open(options(path)).unwrap()
     }
 
-    fn roster(ids: std::ops::Range<u16>) -> Roster {
-        let member = |n: u16| Member {
-            id: NodeId::new(u128::from(n)),
-            name: format!("n{n}"),
-            zone: String::new(),
-            weight: 1,
-            address: ([127, 0, 0, 1], 7000 + n).into(),
-        };
-        Roster::new(ids.map(member).collect()).unwrap()
-    }
-
     fn spec() -> ClusterSpec {
-        let roster = roster(1..4);
+        let roster = Roster::sample(1..4);
         let parameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 1 };
         ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap()
     }
@@ -193,7 +182,7 @@ mod tests {
         first.persist(&store, ME).unwrap();
         let nodes = (1..5).map(|id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 }).collect();
         let layout = first.metadata.layout().next(nodes, Vec::new(), "alice").unwrap();
-        let registry = MemberRegistry::default().with_roster(layout.id(), &roster(1..5));
+        let registry = MemberRegistry::default().with_roster(layout.id(), &Roster::sample(1..5));
         let metadata = first.metadata.next(registry, layout).unwrap();
         let joining = Bootstrap::joining(&spec, metadata);
         assert_eq!((joining.spec.roster.members().len(), joining.spec.layout.major()), (4, 2));

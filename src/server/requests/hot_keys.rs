@@ -191,17 +191,14 @@ pub(super) fn is_noise(key: &KeyLoad, window: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{Member, RingParameters, Roster};
-    use quorate_protocol::types::NodeId;
+    use quorate_protocol::ring::{RingParameters, Roster};
 
     use super::*;
 
     #[test]
     fn key_with_a_twentieth_of_the_requests_is_found_and_later_forgotten() {
-        let address = ([127, 0, 0, 1], 7400).into();
-        let member = Member { id: NodeId::new(1), name: "n1".into(), zone: String::new(), weight: 1, address };
         let parameters = RingParameters { partitions: 8, replicas: 1, hash_seed: 7 };
-        let layout = Layout::initial(&Roster::new(vec![member]).unwrap(), parameters).unwrap();
+        let layout = Layout::initial(&Roster::sample([1]), parameters).unwrap();
         let sampler = KeySampler::default();
         let at = |micros| Instant::from_nanos(1).after(Duration::from_micros(micros));
         assert!((0..1_000).all(|micros| !sampler.selects(at(micros))), "there was no query");

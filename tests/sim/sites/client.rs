@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, WallTime, WriteId};
-use quorate_protocol::version::{ConflictPolicy, checksum};
+use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutReply, PutRequest, UpdateRequest, WriteMode};
 
 use crate::cluster::SimCluster;
@@ -158,10 +158,7 @@ impl SiteClient {
         };
         let write_id = WriteId::generate(WallTime::from_millis(sim.wall_clock()), sim.workload.rng.next_u64());
         new_write(sim, item, mode, write_id, token.clone(), value.clone(), expires_at);
-        let checksum = checksum(&address, write_id, false, &value);
-        let preserved_time = None;
-        let put =
-            PutRequest { address, write_id, mode, consistency, token, checksum, value, expires_at, preserved_time };
+        let put = PutRequest { token, ..PutRequest::new(address, write_id, mode, consistency, value) };
         (Kind::Put, put.to_body())
     }
 }

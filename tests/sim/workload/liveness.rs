@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, WallTime, WriteId};
-use quorate_protocol::version::{ConflictPolicy, checksum};
+use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
     Body, Failure, Frame, GetReply, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateReply,
     UpdateRequest, UsageRequest, WriteMode, decode_control,
@@ -197,19 +197,7 @@ impl Probe {
             return (Kind::Update, UpdateRequest::new(address, write_id, Condition::None, change).to_body());
         }
         new_write(sim, self.item, mode, write_id, Bytes::new(), value.clone(), expires_at);
-        let checksum = checksum(&address, write_id, mode.is_delete(), &value);
-        let token = Bytes::new();
-        let put = PutRequest {
-            address,
-            write_id,
-            mode,
-            consistency,
-            token,
-            checksum,
-            value,
-            expires_at,
-            preserved_time: None,
-        };
+        let put = PutRequest { expires_at, ..PutRequest::new(address, write_id, mode, consistency, value) };
         (Kind::Put, put.to_body())
     }
 

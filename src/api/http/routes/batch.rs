@@ -45,7 +45,6 @@ use quorate_model::item_store::Attempt;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
 use quorate_protocol::types::{Address, Consistency, Strictness, WriteId};
-use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, PutReply, PutRequest};
 use schemars::JsonSchema;
 use serde::de::{Deserializer, Error as _, SeqAccess};
@@ -513,18 +512,8 @@ impl OperationFields<'_> {
         let w = self.write_quorum()?;
         let strictness = self.strictness()?;
         let expires_at = expiry_from_ttl(state, is_delete, self.ttl()?)?;
-        let checksum = checksum(&address, write_id, is_delete, &value);
-        Ok(PutRequest {
-            address,
-            write_id,
-            mode,
-            consistency: Consistency { required: w, strictness },
-            token,
-            checksum,
-            value,
-            expires_at,
-            preserved_time: None,
-        })
+        let consistency = Consistency { required: w, strictness };
+        Ok(PutRequest { token, expires_at, ..PutRequest::new(address, write_id, mode, consistency, value) })
     }
 
     fn write_quorum(&self) -> Result<u8, ApiError> {

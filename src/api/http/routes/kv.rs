@@ -26,7 +26,6 @@ use quorate_frontend::system::random;
 use quorate_model::expiry::{Ttl, request_expiry};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, Expiry, WallTime, WriteId};
-use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{GetReply, GetRequest, PutRequest, WriteMode};
 
 use super::{Route, register, touch};
@@ -96,17 +95,8 @@ async fn write_with_id(
     let expires_at = expiry_from_ttl(state, is_delete, parameters.ttl)?;
     let client = client_identity(parts)?;
     let buffered = read_value(state, parts, body).await?;
-    let request = PutRequest {
-        checksum: checksum(&address, write_id, is_delete, &buffered.value),
-        consistency: parameters.consistency,
-        value: buffered.value.clone(),
-        address,
-        write_id,
-        mode,
-        token,
-        expires_at,
-        preserved_time: None,
-    };
+    let request = PutRequest::new(address, write_id, mode, parameters.consistency, buffered.value.clone());
+    let request = PutRequest { token, expires_at, ..request };
     let reply = state.shards.put(client, request, attempt_of(&parts.headers)?, parameters.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }

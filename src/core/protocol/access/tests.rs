@@ -8,7 +8,7 @@ use super::*;
 use crate::register::{Change, Condition, Revision};
 use crate::types::{
     Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, Consistency, DYNAMODB_CATALOG_TABLE, Expiry, Hlc,
-    OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, PartitionId, Strictness, TableName, VERSIONS_TABLE, WallTime, WriteId,
+    OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, PartitionId, TableName, VERSIONS_TABLE, WallTime, WriteId,
 };
 use crate::wire::{
     AccessRule, Body, ChangesRequest, GetRequest, InspectRequest, Kind, LogStart, PutRequest, RangeRequest,
@@ -207,11 +207,11 @@ fn decoded_access(kind: Kind, body: Bytes) -> Option<(Bytes, AccessLevel)> {
 
 fn sample_bodies() -> Vec<Bytes> {
     let address = || Address::new("tt".into(), "k".into(), "s".into()).unwrap();
-    let (strictness, write_id, checksum) = (Strictness::Strict, WriteId::new(1), 2);
+    let write_id = WriteId::new(1);
     let scan =
         |table| ScanRequest { partition: PartitionId::new(1), limit: 1, table, after: "a".into(), use_quorum: true };
     let mut bodies = vec![
-        GetRequest { address: address(), consistency: Consistency { required: 1, strictness } }.to_body(),
+        GetRequest { address: address(), consistency: Consistency::strict(1) }.to_body(),
         InspectRequest { address: address() }.to_body(),
         RangeRequest::from(address()).to_body(),
         scan("tt".into()).to_body(),
@@ -231,18 +231,8 @@ fn sample_bodies() -> Vec<Bytes> {
     ];
     let (never, later) = (Expiry::NEVER, Expiry::from_millis(9).unwrap());
     for (expires_at, preserved_time) in [(never, None), (later, None), (never, Some(Hlc::from_bits(1)))] {
-        let (mode, token, value) = (WriteMode::Put, "c".into(), vec![0; 12].into());
-        let put = PutRequest {
-            address: address(),
-            write_id,
-            mode,
-            consistency: Consistency { required: 1, strictness },
-            token,
-            checksum,
-            value,
-            expires_at,
-            preserved_time,
-        };
+        let put = PutRequest::new(address(), write_id, WriteMode::Put, Consistency::strict(1), vec![0; 12].into());
+        let put = PutRequest { token: "c".into(), expires_at, preserved_time, ..put };
         bodies.push(put.to_body());
         for condition in [Condition::None, Condition::Revision(Revision::new(1))] {
             let change = Change::Put { value: put.value.clone(), expires_at, preserved_time };
@@ -276,18 +266,8 @@ fn write_requests(table: &'static str) -> Vec<(Kind, Bytes)> {
             WriteMode::Patch,
             WriteMode::Touch,
         ] {
-            let put = PutRequest {
-                address: address.clone(),
-                write_id,
-                mode,
-                consistency: Consistency::sloppy(1),
-                token: Bytes::new(),
-                checksum: 0,
-                value: Bytes::new(),
-                expires_at,
-                preserved_time,
-            };
-            requests.push((Kind::Put, put.to_body()));
+            let put = PutRequest::new(address.clone(), write_id, mode, Consistency::sloppy(1), Bytes::new());
+            requests.push((Kind::Put, PutRequest { preserved_time, ..put }.to_body()));
         }
         let put = Change::Put { value: "v".into(), expires_at, preserved_time };
         for change in [put, Change::Delete, Change::add(1), Change::Resolve] {

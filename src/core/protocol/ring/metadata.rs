@@ -214,18 +214,8 @@ mod tests {
     use crate::ring::{AddressAnnouncer, LayoutNode, Removal, RemovedBy, RingParameters, TableSettings};
     use crate::types::{ConflictPolicy, Instant, TableName, WallTime};
 
-    fn member(id: u16) -> Member {
-        Member {
-            id: NodeId::new(id.into()),
-            name: format!("n{id}"),
-            zone: String::new(),
-            weight: 1,
-            address: ([127, 0, 0, 1], 7_000 + id).into(),
-        }
-    }
-
     pub(super) fn initial() -> ClusterMetadata {
-        let roster = Roster::new([1, 2, 3].map(member).to_vec()).unwrap();
+        let roster = Roster::sample(1..=3);
         let parameters = RingParameters { partitions: 16, replicas: 3, hash_seed: 1 };
         let layout = Layout::initial(&roster, parameters).unwrap();
         ClusterMetadata::initial(&roster, layout).unwrap()
@@ -234,7 +224,7 @@ mod tests {
     fn grown(from: &ClusterMetadata, id: u16) -> ClusterMetadata {
         let layout_node = |id: u16| LayoutNode { node: NodeId::new(id.into()), zone: String::new(), weight: 1 };
         let layout = from.layout().next([1, 2, 3, id].map(layout_node).to_vec(), Vec::new(), "alice").unwrap();
-        let roster = Roster::new([1, 2, 3, id].map(member).to_vec()).unwrap();
+        let roster = Roster::sample([1, 2, 3, id]);
         from.next(MemberRegistry::default().with_roster(layout.id(), &roster), layout).unwrap()
     }
 

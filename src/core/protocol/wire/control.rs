@@ -56,6 +56,24 @@ pub struct ProcessId {
 }
 
 impl Hello {
+    /// Returns the message of a client or an administrator, which has no node ID, data directory or shards.
+    #[must_use]
+    pub const fn of_client(cluster: ClusterId) -> Self {
+        Self {
+            version_min: super::PROTOCOL_VERSION_MIN,
+            version_max: super::PROTOCOL_VERSION,
+            cluster: Some(cluster),
+            node: None,
+            generation: BootGeneration::new(0),
+            disk: DiskId::new(0),
+            process: 0,
+            shard_ports: Vec::new(),
+            hash_seed: None,
+            parameters: None,
+            rejoin_sources: Vec::new(),
+        }
+    }
+
     /// Decodes the message and ignores any bytes after it, which are the fields of later versions.
     pub fn decode(body: &[u8]) -> Result<Self, WireError> {
         postcard::from_bytes(body).map_err(|_| WireError::Control("hello"))

@@ -386,6 +386,22 @@ impl Body for PutRequest {
 }
 
 impl PutRequest {
+    /// Creates a request with its checksum, and without a context, an expiry or a preserved time.
+    #[must_use]
+    pub fn new(address: Address, write_id: WriteId, mode: WriteMode, consistency: Consistency, value: Bytes) -> Self {
+        Self {
+            checksum: crate::version::checksum(&address, write_id, mode.is_delete(), &value),
+            address,
+            write_id,
+            mode,
+            consistency,
+            token: Bytes::new(),
+            value,
+            expires_at: Expiry::NEVER,
+            preserved_time: None,
+        }
+    }
+
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::ring::{Layout, LayoutId, Member, RingParameters, Roster};
+use crate::ring::{Layout, LayoutId, RingParameters, Roster};
 use crate::types::{ActorId, Address, ClusterId, Consistency, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::version::{Dot, RequestFingerprint, Version, WriteOrigin};
 
@@ -453,14 +453,7 @@ fn node_stats_round_trip() {
 
 #[test]
 fn message_and_its_layout_round_trip() {
-    let member = |n: u16| Member {
-        id: NodeId::new(u128::from(n)),
-        name: format!("n{n}"),
-        zone: String::new(),
-        weight: 1,
-        address: ([127, 0, 0, 1], 7000 + n).into(),
-    };
-    let roster = Roster::new((1..4).map(member).collect()).unwrap();
+    let roster = Roster::sample(1..4);
     let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
     let layout = Layout::initial(&roster, parameters).unwrap();
     let (cluster, named) = (ClusterId::new(1), layout.id());

@@ -18,9 +18,9 @@ use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, Member, RingParameters, Roster, partition_of};
 use quorate_protocol::types::limits::{BULK_FRAME_BYTES, HLC_AHEAD_MAX};
 use quorate_protocol::types::{
-    Address, ClusterId, Consistency, Durability, Expiry, Instant, NodeId, PartitionId, WallTime, WriteId,
+    Address, ClusterId, Consistency, Durability, Instant, NodeId, PartitionId, WallTime, WriteId,
 };
-use quorate_protocol::version::{ConflictPolicy, Siblings, checksum};
+use quorate_protocol::version::{ConflictPolicy, Siblings};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
     Body, ChangesReply, ClusterSpec, Failure, Frame, FrameDecoder, GetReply, GetRequest, Header, InspectReply,
@@ -699,17 +699,8 @@ pub(super) fn table_address(table: &str, key: &str) -> Address {
 pub(crate) fn put_request(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
     let write_id = WriteId::new(id);
     let value = Bytes::copy_from_slice(value.as_bytes());
-    PutRequest {
-        address: address.clone(),
-        write_id,
-        mode: WriteMode::Put,
-        consistency: Consistency::strict(0),
-        token: token.clone(),
-        checksum: checksum(address, write_id, false, &value),
-        value,
-        expires_at: Expiry::NEVER,
-        preserved_time: None,
-    }
+    let request = PutRequest::new(address.clone(), write_id, WriteMode::Put, Consistency::strict(0), value);
+    PutRequest { token: token.clone(), ..request }
 }
 
 impl Response {

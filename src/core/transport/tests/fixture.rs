@@ -9,7 +9,7 @@ use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::{Authority, CertTime, Credentials, ExpectedNode, Identity, Role};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
-use quorate_protocol::wire::{Frame, Header, Hello, Kind, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use quorate_protocol::wire::{Frame, Header, Hello, Kind};
 
 use crate::client_session::ReplyHandler;
 use crate::*;
@@ -39,19 +39,7 @@ pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
 
 /// Returns a `Hello` for the given node, or for a client.
 pub(super) fn hello(node: Option<NodeId>) -> Hello {
-    Hello {
-        version_min: PROTOCOL_VERSION_MIN,
-        version_max: PROTOCOL_VERSION,
-        cluster: Some(CLUSTER),
-        node,
-        generation: BootGeneration::new(1),
-        disk: DiskId::new(1),
-        process: 0,
-        shard_ports: Vec::new(),
-        hash_seed: None,
-        parameters: None,
-        rejoin_sources: Vec::new(),
-    }
+    Hello { node, generation: BootGeneration::new(1), disk: DiskId::new(1), ..Hello::of_client(CLUSTER) }
 }
 
 /// Encodes a frame with an arbitrary body.

@@ -46,14 +46,7 @@ fn monitor(shards: u16) -> NodeMonitor {
 }
 
 fn view() -> View {
-    let member = |number: u16| Member {
-        id: NodeId::new(u128::from(number)),
-        name: format!("n{number}"),
-        zone: String::new(),
-        weight: 1,
-        address: ([127, 0, 0, 1], 7400 + number).into(),
-    };
-    let roster = Roster::new((1..=NODES).map(member).collect()).unwrap();
+    let roster = Roster::sample(1..=NODES);
     let parameters = RingParameters { partitions: u32::from(PARTITIONS), replicas: 3, hash_seed: 7 };
     let spec = ClusterSpec::initial(CLUSTER, roster, parameters, [5; 16]).unwrap();
     View::from_spec(NodeId::new(1), &spec, 2, 2).unwrap()

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::{Authority, CertTime, Credentials, ExpectedNode};
-use quorate_protocol::ring::{LayoutId, Member, Roster};
+use quorate_protocol::ring::{LayoutId, Roster};
 use quorate_protocol::types::{ClusterId, DiskId};
-use quorate_protocol::wire::PROTOCOL_VERSION;
 use quorate_transport::{
     ConnectionPurpose, NodeSecret, SessionError, SessionOptions, TransportStats, accept, bind, client_config, connect,
     server_config,
@@ -22,19 +21,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Returns the `Hello` of a process with the given node and disk IDs.
 fn hello(node: NodeId, disk: u128) -> Hello {
-    Hello {
-        version_min: PROTOCOL_VERSION,
-        version_max: PROTOCOL_VERSION,
-        cluster: Some(CLUSTER),
-        node: Some(node),
-        generation: BootGeneration::new(1),
-        disk: DiskId::new(disk),
-        process: 0,
-        shard_ports: Vec::new(),
-        hash_seed: None,
-        parameters: None,
-        rejoin_sources: Vec::new(),
-    }
+    Hello { node: Some(node), generation: BootGeneration::new(1), disk: DiskId::new(disk), ..Hello::of_client(CLUSTER) }
 }
 
 fn loopback() -> SocketAddr {
@@ -96,15 +83,8 @@ async fn accept_all(endpoint: quinn::Endpoint, authorizer: RosterAuthorizer) {
 }
 
 fn authorizer() -> RosterAuthorizer {
-    let member = |(id, port): (NodeId, u16)| Member {
-        id,
-        name: format!("n{port}"),
-        zone: String::new(),
-        weight: 1,
-        address: ([127, 0, 0, 1], port).into(),
-    };
     let authorizer = RosterAuthorizer::new(ME, hello(ME, 1).process_id(), Arc::default());
-    let roster = Roster::new([(ME, 1), (MEMBER, 2)].map(member).to_vec()).unwrap();
+    let roster = Roster::sample([1, 2]);
     authorizer.set_members(MemberRegistry::default().with_roster(LayoutId::default(), &roster));
     authorizer
 }
@@ -150,7 +130,7 @@ fn rejected_process_is_a_clone_only_if_the_accepted_one_keeps_running() {
 #[test]
 fn member_with_a_clone_is_accepted_only_at_its_previous_or_listed_address() {
     let authorizer = authorizer();
-    let [member, clone, other] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let [member, clone, other] = [7001, 7002, 7003].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let attempt = |disk, from| authorizer.authorize_hello(&node(MEMBER), &hello(MEMBER, disk), from);
     attempt(1, member).unwrap();
     authorizer.record(MEMBER, RejectionReason::Clone, clone);

@@ -8,13 +8,7 @@ const FULL_DISK: DiskUsage = DiskUsage { used: 8_800, free: 1_200, ..DISK };
 
 /// Returns a healthy cluster with a node for each character of `zones`. A space is a node without a zone.
 fn cluster(zones: &str, replicas: u8) -> HealingInput {
-    let member = |(id, zone): (u16, char)| Member {
-        id: NodeId::new(id.into()),
-        name: format!("n{id}"),
-        zone: zone.to_string().trim().to_owned(),
-        weight: 1,
-        address: ([127, 0, 0, 1], id).into(),
-    };
+    let member = |(id, zone): (u16, char)| Member { zone: zone.to_string().trim().to_owned(), ..Member::sample(id) };
     let members: Vec<_> = (1..).zip(zones.chars()).map(member).collect();
     let parameters = RingParameters { partitions: 64, replicas, hash_seed: 1 };
     let layout = Layout::initial(&Roster::new(members.clone()).unwrap(), parameters).unwrap();

@@ -5,13 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn member(id: u8, port: u16) -> Member {
-    Member {
-        id: NodeId::new(u128::from(id)),
-        name: format!("n{id}"),
-        zone: String::new(),
-        weight: 1,
-        address: ([127, 0, 0, 1], port).into(),
-    }
+    Member { address: ([127, 0, 0, 1], port).into(), ..Member::sample(id.into()) }
 }
 
 fn registry_of(number: u32, members: Vec<Member>) -> MemberRegistry {

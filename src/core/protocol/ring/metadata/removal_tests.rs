@@ -1,6 +1,6 @@
 //! An exhaustive property test of I11 (removal is permanent), over all subsets and orders of concurrent changes.
 
-use crate::ring::{ClusterMetadata, Layout, Member, MemberRegistry, Removal, RemovedBy, RingParameters, Roster};
+use crate::ring::{ClusterMetadata, Layout, MemberRegistry, Removal, RemovedBy, RingParameters, Roster};
 use crate::types::{ClusterId, NodeId};
 use crate::view::View;
 use crate::wire::ClusterSpec;
@@ -54,14 +54,7 @@ fn merge_in_every_order(view: &View, ours: &ClusterMetadata, changes: &[&Cluster
 
 #[test]
 fn removal_wins_in_every_order_of_merging() {
-    let member = |id: u16| Member {
-        id: NodeId::new(id.into()),
-        name: format!("n{id}"),
-        zone: String::new(),
-        weight: 1,
-        address: ([127, 0, 0, 1], id).into(),
-    };
-    let roster = Roster::new((1..=4).map(member).collect()).unwrap();
+    let roster = Roster::sample(1..=4);
     // The hash seed decides between layouts with the same number.
     for hash_seed in 0..3 {
         let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed };

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::ring::{LayoutNode, Member, RingParameters, Roster};
+use crate::ring::{LayoutNode, RingParameters, Roster};
 
 /// Returns a replica set determined by the layout's number and fork, because a layout has only one set per partition.
 fn replica_set(number: u32, fork: u8) -> ReplicaSet {
@@ -118,10 +118,8 @@ fn invalid_replica_config_is_rejected() {
 /// owners and failed to decode, so its shards did not start.
 #[test]
 fn placeholder_of_a_sole_replacement_node_lists_the_leaving_node() {
-    let address = "127.0.0.1:1".parse().unwrap();
-    let member = Member { id: NodeId::new(1), name: "n1".to_owned(), zone: String::new(), weight: 1, address };
     let parameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 1 };
-    let first = Layout::initial(&Roster::new(vec![member]).unwrap(), parameters).unwrap();
+    let first = Layout::initial(&Roster::sample([1]), parameters).unwrap();
     let layout_node = LayoutNode { node: NodeId::new(2), zone: String::new(), weight: 1 };
     let layout = first.next(vec![layout_node], vec![NodeId::new(1)], "ann").unwrap();
     let config = ReplicaConfig::unknown(&layout, PartitionId::new(0), NodeId::new(2));
