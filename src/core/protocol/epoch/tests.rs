@@ -75,6 +75,18 @@ impl TestCluster {
         self.deliver_all();
     }
 
+    fn restart(&mut self, node: usize) {
+        self.stop(node);
+        self.start_from(node, self.disks[node].clone());
+    }
+
+    /// Starts a stopped node on `disk`, and delivers its checks.
+    fn start_from(&mut self, node: usize, disk: EpochRecords) {
+        self.disks[node] = disk;
+        self.start(node);
+        self.deliver_all();
+    }
+
     /// Persists a node's records, and returns its epoch checks with their recipients.
     fn apply_outputs(&mut self, node: usize) -> Vec<(usize, EpochCheck)> {
         let Some(tracker) = &mut self.trackers[node] else { return Vec::new() };
@@ -171,9 +183,7 @@ fn rollback_is_detected_after_any_number_of_isolated_restarts() {
         cluster.stop(0);
         cluster.advance(10, &[1, 2]);
         if starts == 1 {
-            cluster.stop(2);
-            cluster.start(2);
-            cluster.deliver_all();
+            cluster.restart(2);
         }
         cluster.stop(2);
         cluster.disks[2] = old;
@@ -227,9 +237,7 @@ fn returning_peer_learns_the_epochs_of_down_members() {
     cluster.start(0);
     cluster.deliver_all();
     cluster.stop(1);
-    cluster.disks[2] = old;
-    cluster.start(2);
-    cluster.deliver_all();
+    cluster.start_from(2, old);
     assert_eq!(cluster.verification(2), Verification::Lost);
 }
 
@@ -240,15 +248,11 @@ fn moved_directory_stays_unverified_across_confirmations_and_restarts() {
     cluster.start_on(2, DiskStatus { moved: true, ..CLEAN_DISK }, false);
     cluster.deliver_all();
     assert_eq!(cluster.verification(2), Verification::Lost);
-    cluster.stop(2);
-    cluster.start(2);
-    cluster.deliver_all();
+    cluster.restart(2);
     assert_eq!(cluster.verification(2), Verification::Lost, "a restart must not replace verification");
     cluster.trackers[2].as_mut().unwrap().handle_verified();
     cluster.apply_outputs(2);
-    cluster.stop(2);
-    cluster.start(2);
-    cluster.deliver_all();
+    cluster.restart(2);
     assert_eq!(cluster.verification(2), Verification::Verified);
 }
 
@@ -308,9 +312,7 @@ fn replaced_disk_is_reported_until_it_records_the_missing_epochs() {
     assert_eq!(cluster.verification(2), Verification::Verified);
     // Restore the original disk.
     cluster.stop(2);
-    cluster.disks[2] = first;
-    cluster.start(2);
-    cluster.deliver_all();
+    cluster.start_from(2, first);
     assert_eq!(cluster.verification(2), Verification::Lost);
 }
 
@@ -378,9 +380,7 @@ fn accept_loss_marks_an_unverified_disk_as_verified() {
 fn history_is_bounded_and_an_idle_epoch_is_not_renewed() {
     let mut cluster = TestCluster::new();
     for _ in 0..300 {
-        cluster.stop(2);
-        cluster.start(2);
-        cluster.deliver_all();
+        cluster.restart(2);
     }
     let check = cluster.trackers[2].as_ref().unwrap().history.to_check();
     assert_eq!(check.previous.len(), 256);
@@ -502,22 +502,16 @@ fn snapshot_from_before_a_recorded_loss_does_not_inherit_the_lost_epoch() {
     let mut cluster = TestCluster::new();
     let old = cluster.disks[2].clone();
     cluster.cut = vec![(0, 1), (0, 2)];
-    cluster.stop(2);
-    cluster.start(2);
-    cluster.deliver_all();
+    cluster.restart(2);
     // Only n2 has seen that process, and is cut off when n3 is rolled back.
     cluster.stop(2);
     cluster.cut = vec![(0, 1), (1, 2)];
-    cluster.disks[2] = old;
-    cluster.start(2);
-    cluster.deliver_all();
+    cluster.start_from(2, old);
     let snapshot = cluster.disks[2].clone();
     cluster.cut.clear();
     cluster.deliver_all();
     assert_eq!(cluster.verification(2), Verification::Lost);
     cluster.stop(2);
-    cluster.disks[2] = snapshot;
-    cluster.start(2);
-    cluster.deliver_all();
+    cluster.start_from(2, snapshot);
     assert_eq!(cluster.verification(2), Verification::Lost);
 }

@@ -7,6 +7,13 @@ use crate::membership::{MemberState, Membership, RECORD_BYTES_MAX};
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// Returns a cluster that has run for five seconds.
+fn settled_cluster(members: u64) -> TestCluster {
+    let mut cluster = TestCluster::new(members);
+    cluster.run(5 * SECOND);
+    cluster
+}
+
 #[test]
 fn healthy_cluster_has_no_suspicions_and_equal_digests() {
     let mut cluster = TestCluster::new(30);
@@ -20,8 +27,7 @@ fn healthy_cluster_has_no_suspicions_and_equal_digests() {
 #[test]
 fn all_members_detect_a_crash_and_the_restart() {
     for members in [2, 3, 10, 40] {
-        let mut cluster = TestCluster::new(members);
-        cluster.run(5 * SECOND);
+        let mut cluster = settled_cluster(members);
         cluster.stop(1);
         cluster.run(20 * SECOND);
         assert!(cluster.all_report(1, MemberState::Unreachable), "{members}: {:?}", cluster.states_of(1));
@@ -36,17 +42,12 @@ fn all_members_detect_a_crash_and_the_restart() {
 /// incarnation 100.
 #[test]
 fn cluster_converges_quickly_after_a_mass_restart() {
-    let mut cluster = TestCluster::new(20);
-    cluster.run(5 * SECOND);
+    let mut cluster = settled_cluster(20);
     // Isolate half of the cluster 20 times, so that its members reach high incarnations.
     for _ in 0..20 {
-        for me in 0..10 {
-            cluster.set_isolated(me, true);
-        }
+        cluster.set_isolated(0..10, true);
         cluster.run(12 * SECOND);
-        for me in 0..10 {
-            cluster.set_isolated(me, false);
-        }
+        cluster.set_isolated(0..10, false);
         cluster.run(8 * SECOND);
     }
     let raised = cluster.nodes[&15].version(id(3)).expect("node is on the roster").incarnation();
@@ -66,8 +67,7 @@ fn cluster_converges_quickly_after_a_mass_restart() {
 /// A node restarts with an older boot generation. Peers send the accusation back, and the node supersedes it.
 #[test]
 fn node_with_a_lost_generation_supersedes_its_old_version() {
-    let mut cluster = TestCluster::new(10);
-    cluster.run(5 * SECOND);
+    let mut cluster = settled_cluster(10);
     cluster.stop(3);
     cluster.start(3, 9);
     cluster.run(5 * SECOND);
@@ -82,16 +82,11 @@ fn node_with_a_lost_generation_supersedes_its_old_version() {
 /// caio/foca#25: two members accuse each other and reply to each other's accusations forever.
 #[test]
 fn mutual_accusations_end_and_traffic_stays_bounded() {
-    let mut cluster = TestCluster::new(12);
-    cluster.run(5 * SECOND);
-    for me in 0..12 {
-        cluster.set_isolated(me, true);
-    }
+    let mut cluster = settled_cluster(12);
+    cluster.set_isolated(0..12, true);
     // An isolated node's health score degrades, which slows its probes.
     cluster.run(400 * SECOND);
-    for me in 0..12 {
-        cluster.set_isolated(me, false);
-    }
+    cluster.set_isolated(0..12, false);
     // Every member now considers all others unreachable.
     assert!((0..12).all(|of| cluster.all_report(of, MemberState::Unreachable)));
     let before = cluster.datagrams;
@@ -125,8 +120,7 @@ fn ten_thousand_restarts_do_not_grow_the_table() {
 
 #[test]
 fn one_way_link_failure_causes_no_suspicion() {
-    let mut cluster = TestCluster::new(10);
-    cluster.run(5 * SECOND);
+    let mut cluster = settled_cluster(10);
     cluster.blocked_links.insert((2, 5));
     cluster.run(300 * SECOND);
     assert_eq!(cluster.changes, []);
@@ -137,8 +131,7 @@ fn one_way_link_failure_causes_no_suspicion() {
 
 #[test]
 fn member_that_cannot_receive_gets_no_peer_marked_unreachable() {
-    let mut cluster = TestCluster::new(20);
-    cluster.run(5 * SECOND);
+    let mut cluster = settled_cluster(20);
     // Member 4 can send but not receive. It accuses all others, and they refute.
     for other in (0..20).filter(|other| *other != 4) {
         cluster.blocked_links.insert((other, 4));
@@ -156,8 +149,7 @@ fn member_that_cannot_receive_gets_no_peer_marked_unreachable() {
 
 #[test]
 fn cluster_converges_after_an_hour_long_network_partition() {
-    let mut cluster = TestCluster::new(16);
-    cluster.run(5 * SECOND);
+    let mut cluster = settled_cluster(16);
     for left in 0..8 {
         for right in 8..16 {
             cluster.blocked_links.insert((left, right));
@@ -175,12 +167,11 @@ fn cluster_converges_after_an_hour_long_network_partition() {
 
 #[test]
 fn returning_isolated_member_gets_no_peer_marked_unreachable() {
-    let mut cluster = TestCluster::new(20);
-    cluster.run(5 * SECOND);
-    cluster.set_isolated(6, true);
+    let mut cluster = settled_cluster(20);
+    cluster.set_isolated([6], true);
     cluster.run(180 * SECOND);
     assert!(cluster.all_report(6, MemberState::Unreachable));
-    cluster.set_isolated(6, false);
+    cluster.set_isolated([6], false);
     cluster.changes.clear();
     cluster.run(60 * SECOND);
     assert!(cluster.all_alive());
@@ -191,8 +182,7 @@ fn returning_isolated_member_gets_no_peer_marked_unreachable() {
 
 #[test]
 fn paused_node_counts_a_stall_and_suspects_no_peer() {
-    let mut cluster = TestCluster::new(10);
-    cluster.run(5 * SECOND);
+    let mut cluster = settled_cluster(10);
     let before = cluster.now;
     let mut paused_node = cluster.nodes.remove(&3).expect("node is running");
     cluster.run(3 * SECOND);
@@ -211,9 +201,9 @@ fn update_missed_by_gossip_is_fetched() {
     // Member 9 is isolated long enough to miss the update, but not long enough to stay accused.
     cluster.stop(1);
     cluster.run(2 * SECOND);
-    cluster.set_isolated(9, true);
+    cluster.set_isolated([9], true);
     cluster.run(4 * SECOND);
-    cluster.set_isolated(9, false);
+    cluster.set_isolated([9], false);
     cluster.run(30 * SECOND);
     assert!(cluster.all_report(1, MemberState::Unreachable), "{:?}", cluster.states_of(1));
     assert!(cluster.all_report(9, MemberState::Alive));

@@ -103,15 +103,14 @@ impl TestCluster {
         self.nodes.remove(&me);
     }
 
-    /// Blocks or unblocks all links to and from a member.
-    pub(super) fn set_isolated(&mut self, me: u64, cut: bool) {
-        for other in (0..self.members).filter(|other| *other != me) {
-            for way in [(me, other), (other, me)] {
-                if cut {
-                    self.blocked_links.insert(way)
-                } else {
-                    self.blocked_links.remove(&way)
-                };
+    /// Blocks or unblocks all links to and from the given members.
+    pub(super) fn set_isolated(&mut self, members: impl IntoIterator<Item = u64>, cut: bool) {
+        for me in members {
+            if cut {
+                let others = (0..self.members).filter(|other| *other != me);
+                self.blocked_links.extend(others.flat_map(|other| [(me, other), (other, me)]));
+            } else {
+                self.blocked_links.retain(|(from, to)| *from != me && *to != me);
             }
         }
     }

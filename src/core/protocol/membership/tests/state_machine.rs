@@ -10,7 +10,7 @@ use crate::membership::{
     DATAGRAM_BYTES_MAX, GossipOutput, MemberIds, MemberState, MemberVersion, Membership, MembershipConfig,
     MetadataDigests, SyncTopic,
 };
-use crate::types::BootGeneration;
+use crate::types::{BootGeneration, Instant};
 
 fn member_version(generation: u64, incarnation: u32) -> MemberVersion {
     MemberVersion::new(BootGeneration::new(generation), incarnation)
@@ -22,6 +22,31 @@ fn datagram(kind: MessageKind, sequence: u32, sender: MemberVersion, updates: &[
         assert!(builder.add(updates));
     }
     builder.finish().into()
+}
+
+/// Delivers a message without updates from a member that has its first version.
+fn receive(membership: &mut Membership, now: Instant, from: u64, kind: MessageKind, sequence: u32) {
+    membership.handle_datagram(now, id(from), &datagram(kind, sequence, member_version(1, 0), &[]));
+}
+
+/// Delivers gossip from a member that has its first version.
+fn receive_gossip(membership: &mut Membership, now: Instant, from: u64, updates: &[MemberUpdate]) {
+    membership.handle_datagram(now, id(from), &datagram(MessageKind::Gossip, 0, member_version(1, 0), updates));
+}
+
+fn tick_until(membership: &mut Membership, end: Instant) {
+    while membership.next_deadline() < end {
+        membership.handle_tick(membership.next_deadline());
+    }
+}
+
+fn tick_while_suspect(membership: &mut Membership, node: u64) {
+    let mut ticks = 0;
+    while membership.state(id(node)) == Some(MemberState::Suspect) {
+        ticks += 1;
+        assert!(ticks < 1_000);
+        membership.handle_tick(membership.next_deadline());
+    }
 }
 
 fn suspect(node: u64, version: MemberVersion, accuser: u64) -> MemberUpdate {
@@ -37,7 +62,7 @@ fn decoded(membership: &mut Membership) -> Vec<(u64, GossipMessage)> {
 #[test]
 fn ack_carries_the_sequence_of_the_ping() {
     let mut membership = new_membership(0, 3, at(0));
-    membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Ping, 77, member_version(1, 0), &[]));
+    receive(&mut membership, at(1), 1, MessageKind::Ping, 77);
     let replies = decoded(&mut membership);
     assert!(replies.iter().any(|(to, message)| *to == 1 && message.kind == MessageKind::Ack && message.sequence == 77));
 }
@@ -62,11 +87,7 @@ fn accusation_is_refuted_with_the_next_version() {
 fn stale_suspicion_does_not_raise_incarnation() {
     let mut membership = new_membership(0, 3, at(0));
     for stale in [member_version(0, 0), member_version(0, u32::MAX)] {
-        membership.handle_datagram(
-            at(1),
-            id(1),
-            &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[suspect(0, stale, 2)]),
-        );
+        receive_gossip(&mut membership, at(1), 1, &[suspect(0, stale, 2)]);
     }
     assert_eq!(membership.version(id(0)), Some(member_version(1, 0)));
     assert_eq!(membership.counters().stale_accusations, 2);
@@ -77,17 +98,17 @@ fn stale_suspicion_does_not_raise_incarnation() {
 fn incarnation_overflow_increments_the_generation() {
     let mut membership = new_membership(0, 3, at(0));
     let update = [suspect(0, member_version(1, u32::MAX), 2)];
-    membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, member_version(1, 0), &update));
+    receive_gossip(&mut membership, at(1), 1, &update);
     assert_eq!(membership.version(id(0)), Some(member_version(2, 0)));
 }
 
 #[test]
 fn gossip_about_and_from_unknown_nodes_is_counted_and_ignored() {
     let mut membership = new_membership(0, 3, at(0));
-    membership.handle_datagram(at(1), id(99), &datagram(MessageKind::Ping, 1, member_version(1, 0), &[]));
+    receive(&mut membership, at(1), 99, MessageKind::Ping, 1);
     assert_eq!(take_datagrams(&mut membership), []);
     let update = [suspect(98, member_version(1, 0), 1), suspect(2, member_version(9, 9), 97)];
-    membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, member_version(1, 0), &update));
+    receive_gossip(&mut membership, at(1), 1, &update);
     assert_eq!(membership.counters().unknown, 3);
     assert_eq!(membership.state(id(98)), None);
     assert_eq!(membership.state(id(2)), Some(MemberState::Alive));
@@ -107,11 +128,7 @@ fn own_id_as_sender_is_ignored() {
 #[test]
 fn sender_with_an_accused_version_receives_the_accusation() {
     let mut membership = new_membership(0, 4, at(0));
-    membership.handle_datagram(
-        at(1),
-        id(1),
-        &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[suspect(2, member_version(5, 9), 1)]),
-    );
+    receive_gossip(&mut membership, at(1), 1, &[suspect(2, member_version(5, 9), 1)]);
     membership.handle_tick(membership.next_deadline());
     decoded(&mut membership);
     let now = membership.next_deadline();
@@ -124,7 +141,7 @@ fn sender_with_an_accused_version_receives_the_accusation() {
 #[test]
 fn ping_to_a_suspect_carries_the_suspicion_first() {
     let mut membership = new_membership(0, 2, at(0));
-    membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[]));
+    receive_gossip(&mut membership, at(1), 1, &[]);
     // Without replies, the first probe fails and the second one pings a suspect.
     let mut pings = Vec::new();
     while membership.state(id(1)) != Some(MemberState::Unreachable) {
@@ -144,16 +161,12 @@ fn link_being_established_is_not_a_failed_probe() {
     let limit = MembershipConfig::default().link_timeout;
     let mut membership =
         Membership::new(MembershipConfig::default(), id(0), BootGeneration::new(1), roster, seed(0), at(0));
-    while membership.next_deadline() < at(0).after(limit) {
-        membership.handle_tick(membership.next_deadline());
-    }
+    tick_until(&mut membership, at(0).after(limit));
     assert_eq!(membership.counters().probes, 0);
     assert!(membership.counters().probes_deferred > 0);
     assert_eq!(membership.state(id(1)), Some(MemberState::Alive));
     // After `link_timeout`, a link that never came up counts as a failed probe.
-    while membership.next_deadline() < at(0).after(limit + Duration::from_secs(60)) {
-        membership.handle_tick(membership.next_deadline());
-    }
+    tick_until(&mut membership, at(0).after(limit + Duration::from_secs(60)));
     assert_eq!(membership.state(id(1)), Some(MemberState::Unreachable));
 }
 
@@ -167,25 +180,19 @@ fn link_failure_cancels_the_probe_in_progress() {
     let limit = membership
         .next_deadline()
         .after(MembershipConfig::default().link_timeout.saturating_sub(Duration::from_secs(1)));
-    while membership.next_deadline() < limit {
-        membership.handle_tick(membership.next_deadline());
-    }
+    tick_until(&mut membership, limit);
     assert_eq!(membership.counters().probes_failed, 0);
 }
 
 #[test]
 fn relay_forwards_an_ack_or_nacks_before_the_timeout() {
     let mut membership = new_membership(0, 3, at(0));
-    membership.handle_datagram(at(1), id(1), &datagram(MessageKind::PingReq(id(2)), 40, member_version(1, 0), &[]));
-    membership.handle_datagram(at(1), id(1), &datagram(MessageKind::PingReq(id(2)), 41, member_version(1, 0), &[]));
+    receive(&mut membership, at(1), 1, MessageKind::PingReq(id(2)), 40);
+    receive(&mut membership, at(1), 1, MessageKind::PingReq(id(2)), 41);
     let pings: Vec<_> =
         decoded(&mut membership).into_iter().filter(|(to, m)| *to == 2 && m.kind == MessageKind::Ping).collect();
     assert_eq!(pings.len(), 2);
-    membership.handle_datagram(
-        at(2),
-        id(2),
-        &datagram(MessageKind::Ack, pings[1].1.sequence, member_version(1, 0), &[]),
-    );
+    receive(&mut membership, at(2), 2, MessageKind::Ack, pings[1].1.sequence);
     let relayed = decoded(&mut membership);
     assert!(
         relayed.iter().any(|(to, m)| *to == 1 && m.kind == MessageKind::IndirectAck && m.sequence == 41),
@@ -210,12 +217,8 @@ fn ack_with_wrong_sender_or_sequence_does_not_complete_a_probe() {
     }
     let (target, ping) = pinged.expect("a probe was started");
     let other = 3 - target;
-    membership.handle_datagram(at(1), id(other), &datagram(MessageKind::Ack, ping.sequence, member_version(1, 0), &[]));
-    membership.handle_datagram(
-        at(1),
-        id(target),
-        &datagram(MessageKind::Ack, ping.sequence + 1, member_version(1, 0), &[]),
-    );
+    receive(&mut membership, at(1), other, MessageKind::Ack, ping.sequence);
+    receive(&mut membership, at(1), target, MessageKind::Ack, ping.sequence + 1);
     while membership.counters().probes_failed == 0 && membership.next_deadline() < at(5_000) {
         membership.handle_tick(membership.next_deadline());
     }
@@ -227,7 +230,7 @@ fn differing_digests_are_fetched_at_most_once_an_interval() {
     let mut membership = new_membership(0, 3, at(0));
     membership.set_digests(1, 1);
     for millis in 0..4_000 {
-        membership.handle_datagram(at(millis), id(1), &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[]));
+        receive_gossip(&mut membership, at(millis), 1, &[]);
     }
     let fetches: Vec<_> = membership.drain().filter(|output| matches!(output, GossipOutput::Fetch { .. })).collect();
     let expected = [SyncTopic::Roster, SyncTopic::Layout].map(|topic| GossipOutput::Fetch { from: id(1), topic });
@@ -266,9 +269,9 @@ fn member_with_different_metadata_is_listed_until_digests_match() {
 #[test]
 fn compare_gets_a_reply_only_when_digests_differ() {
     let mut membership = new_membership(0, 3, at(0));
-    membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[]));
+    receive_gossip(&mut membership, at(1), 1, &[]);
     take_datagrams(&mut membership);
-    membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Compare, 0, member_version(1, 0), &[]));
+    receive(&mut membership, at(1), 1, MessageKind::Compare, 0);
     assert_eq!(take_datagrams(&mut membership).len(), 1);
     let same = GossipDigests { table: membership.table_digest(), ..GossipDigests::default() };
     let bytes = DatagramBuilder::new(MessageKind::Compare, 0, member_version(1, 0), same).finish().into();
@@ -279,11 +282,7 @@ fn compare_gets_a_reply_only_when_digests_differ() {
 #[test]
 fn roster_change_keeps_the_state_of_remaining_members() {
     let mut membership = new_membership(3, 6, at(0));
-    membership.handle_datagram(
-        at(1),
-        id(1),
-        &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[suspect(5, member_version(4, 2), 1)]),
-    );
+    receive_gossip(&mut membership, at(1), 1, &[suspect(5, member_version(4, 2), 1)]);
     membership.set_roster(at(2), MemberIds::new([1, 3, 5, 8].map(id)));
     assert_eq!(membership.state(id(5)), Some(MemberState::Suspect));
     assert_eq!(membership.version(id(5)), Some(member_version(4, 2)));
@@ -321,16 +320,11 @@ fn unreachable_member_in_a_fetched_table_starts_as_suspect() {
     let mut other = new_membership(1, 10, at(0));
     let unreachable_update =
         MemberUpdate { node: id(4), version: member_version(3, 3), state: MemberState::Unreachable, accuser: id(4) };
-    other.handle_datagram(at(1), id(2), &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[unreachable_update]));
+    receive_gossip(&mut other, at(1), 2, &[unreachable_update]);
     let mut membership = new_membership(0, 10, at(0));
     membership.handle_table(at(1), id(1), &other.table_record());
     assert_eq!(membership.state(id(4)), Some(MemberState::Suspect));
-    let mut ticks = 0;
-    while membership.state(id(4)) == Some(MemberState::Suspect) {
-        ticks += 1;
-        assert!(ticks < 1_000);
-        membership.handle_tick(membership.next_deadline());
-    }
+    tick_while_suspect(&mut membership, 4);
     assert!(membership.next_deadline() < at(7_000), "the suspicion must use the minimum timeout");
 }
 
@@ -359,22 +353,14 @@ fn unreachable_member_is_retried_forever_with_capped_backoff() {
 fn suspicion_timeout_restarts_when_the_link_comes_up() {
     let mut membership = new_membership(0, 3, at(0));
     membership.handle_link(at(1), id(1), false);
-    membership.handle_datagram(
-        at(2),
-        id(2),
-        &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[suspect(1, member_version(1, 0), 2)]),
-    );
-    while membership.next_deadline() < at(3_900) {
-        membership.handle_tick(membership.next_deadline());
-    }
+    receive_gossip(&mut membership, at(2), 2, &[suspect(1, member_version(1, 0), 2)]);
+    tick_until(&mut membership, at(3_900));
     assert_eq!(membership.state(id(1)), Some(MemberState::Suspect));
     decoded(&mut membership);
     membership.handle_link(at(3_900), id(1), true);
     let pings = decoded(&mut membership);
     assert!(pings.iter().any(|(to, message)| *to == 1 && message.kind == MessageKind::Ping), "{pings:?}");
-    while membership.next_deadline() < at(7_800) {
-        membership.handle_tick(membership.next_deadline());
-    }
+    tick_until(&mut membership, at(7_800));
     assert_eq!(membership.state(id(1)), Some(MemberState::Suspect));
 }
 
@@ -385,11 +371,7 @@ fn unreachable_member_becomes_suspect_and_is_pinged_on_link_up() {
     let mut membership = new_membership(0, 3, at(0));
     let unreachable_update =
         MemberUpdate { node: id(1), version: member_version(5, 3), state: MemberState::Unreachable, accuser: id(2) };
-    membership.handle_datagram(
-        at(1),
-        id(2),
-        &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[unreachable_update]),
-    );
+    receive_gossip(&mut membership, at(1), 2, &[unreachable_update]);
     membership.handle_link(at(2), id(1), false);
     assert_eq!(membership.state(id(1)), Some(MemberState::Unreachable));
     membership.drain().for_each(drop);
@@ -404,12 +386,7 @@ fn unreachable_member_becomes_suspect_and_is_pinged_on_link_up() {
     let accused = |update: &MemberUpdate| update.node == id(1) && update.version == member_version(5, 3);
     assert!(ping.updates.first().is_some_and(accused), "the ping must carry the accusation: {ping:?}");
     // A member that does not respond over the new link becomes unreachable again.
-    let mut ticks = 0;
-    while membership.state(id(1)) == Some(MemberState::Suspect) {
-        ticks += 1;
-        assert!(ticks < 1_000);
-        membership.handle_tick(membership.next_deadline());
-    }
+    tick_while_suspect(&mut membership, 1);
     assert_eq!(membership.state(id(1)), Some(MemberState::Unreachable));
 }
 
@@ -418,7 +395,7 @@ fn datagram_full_of_updates_stays_within_the_size_limit() {
     let mut membership = new_membership(0, 1_000, at(0));
     let update: Vec<_> = (2..900).map(|node| suspect(node, member_version(1, 1), 1)).collect();
     for update in update.chunks(20) {
-        membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, member_version(1, 0), update));
+        receive_gossip(&mut membership, at(1), 1, update);
     }
     membership.handle_tick(membership.next_deadline());
     let sent = take_datagrams(&mut membership);

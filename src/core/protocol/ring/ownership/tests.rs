@@ -109,6 +109,12 @@ impl TestCluster {
         panic!("cluster did not stabilize: {:#?}", self.nodes);
     }
 
+    /// Makes `owners` the desired set, and runs until the move has ended or is blocked.
+    fn apply_layout(&mut self, layout: u32, owners: &[u128]) {
+        self.set_desired(&set_of(layout, owners));
+        self.run_until_stable();
+    }
+
     fn roles(&self) -> Vec<ReplicaRole> {
         self.nodes.values().map(Ownership::role).collect()
     }
@@ -153,8 +159,7 @@ fn partition_with_unchanged_owners_keeps_its_config_id() {
 fn move_completes_with_one_owner_unreachable() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     cluster.offline.insert(node(3));
-    cluster.set_desired(&set_of(2, &[1, 2, 4]));
-    cluster.run_until_stable();
+    cluster.apply_layout(2, &[1, 2, 4]);
     assert_eq!(cluster.roles()[3], Learner, "the offline owner has not timed out yet");
     cluster.absent = true;
     cluster.run_until_stable();
@@ -170,8 +175,7 @@ fn move_completes_with_one_owner_unreachable() {
 fn two_dead_owners_block_a_move_until_loss_is_accepted() {
     let mut cluster = TestCluster::new(5, &set_of(1, &[1, 2, 3]));
     (cluster.offline, cluster.absent) = (BTreeSet::from([node(2), node(3)]), true);
-    cluster.set_desired(&set_of(2, &[1, 4, 5]));
-    cluster.run_until_stable();
+    cluster.apply_layout(2, &[1, 4, 5]);
     assert_eq!(cluster.config(1), &ReplicaConfig::new(set_of(1, &[1, 2, 3])));
     (2..=3).for_each(|number| cluster.declare_dead(number, false));
     cluster.run_until_stable();
@@ -188,8 +192,7 @@ fn undo_during_a_move_restores_the_original_owners() {
     while cluster.roles()[3] != Joining {
         cluster.step().expect("move makes progress");
     }
-    cluster.set_desired(&set_of(3, &[1, 2, 3]));
-    cluster.run_until_stable();
+    cluster.apply_layout(3, &[1, 2, 3]);
     assert_eq!(cluster.roles(), [Owner, Owner, Owner, NotOwner]);
     assert!(cluster.nodes.values().all(|ownership| *ownership.config() == ReplicaConfig::new(set_of(3, &[1, 2, 3]))));
 }
@@ -206,8 +209,7 @@ fn pending_set_of_removed_nodes_is_superseded_not_promoted() {
         .with_removal(node(2), Removal { by: RemovedBy::Itself, accept_loss: false });
     cluster.run_until_stable();
     assert_eq!(cluster.config(1), &pending);
-    cluster.set_desired(&set_of(3, &[3]));
-    cluster.run_until_stable();
+    cluster.apply_layout(3, &[3]);
     assert_eq!(cluster.config(3), &ReplicaConfig::new(set_of(3, &[3])));
 }
 
@@ -234,8 +236,7 @@ fn unverified_new_owner_is_promoted_if_enough_others_took_part() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     (cluster.offline, cluster.absent) = (BTreeSet::from([node(3)]), true);
     cluster.nodes.get_mut(&node(4)).unwrap().set_unverified(true);
-    cluster.set_desired(&set_of(2, &[1, 2, 4]));
-    cluster.run_until_stable();
+    cluster.apply_layout(2, &[1, 2, 4]);
     assert_eq!(cluster.config(4), &ReplicaConfig::new(set_of(2, &[1, 2, 4])));
 }
 
@@ -246,8 +247,7 @@ fn orphaned_partition_gets_new_owners_once_loss_is_accepted() {
     let mut cluster = TestCluster::new(3, &set_of(1, &[1]));
     cluster.offline.insert(node(1));
     cluster.declare_dead(1, false);
-    cluster.set_desired(&set_of(2, &[2, 3]));
-    cluster.run_until_stable();
+    cluster.apply_layout(2, &[2, 3]);
     assert_eq!(cluster.roles()[1], Learner, "the loss has not been accepted");
     cluster.declare_dead(1, true);
     cluster.run_until_stable();
@@ -264,8 +264,7 @@ fn last_copy_is_kept_when_the_new_owner_is_removed() {
     cluster.declare_dead(2, true);
     cluster.run_until_stable();
     assert_eq!(cluster.roles()[0], Leaving);
-    cluster.set_desired(&set_of(3, &[3]));
-    cluster.run_until_stable();
+    cluster.apply_layout(3, &[3]);
     assert_eq!((cluster.roles()[0], cluster.roles()[2]), (NotOwner, Owner), "the old owner has handed over");
 }
 
@@ -275,11 +274,9 @@ fn last_copy_is_kept_when_the_new_owner_is_removed() {
 fn owner_that_missed_a_move_cannot_promote_its_reversal_alone() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     (cluster.offline, cluster.absent) = (BTreeSet::from([node(3)]), true);
-    cluster.set_desired(&set_of(2, &[1, 2, 4]));
-    cluster.run_until_stable();
+    cluster.apply_layout(2, &[1, 2, 4]);
     cluster.offline = BTreeSet::from([1, 2, 4].map(node));
-    cluster.set_desired(&set_of(3, &[2, 1, 3]));
-    cluster.run_until_stable();
+    cluster.apply_layout(3, &[2, 1, 3]);
     assert_eq!(cluster.config(3).current(), &set_of(1, &[1, 2, 3]), "1 and 3 lack writes acknowledged by 2 and 4");
     cluster.offline.clear();
     cluster.nodes.get_mut(&node(3)).unwrap().handle_config(&ReplicaConfig::new(set_of(2, &[1, 2, 4])));
@@ -291,8 +288,7 @@ fn owner_that_missed_a_move_cannot_promote_its_reversal_alone() {
 fn reordering_owners_does_not_wait_for_an_unreachable_one() {
     let mut cluster = TestCluster::new(3, &set_of(1, &[1, 2, 3]));
     (cluster.offline, cluster.absent) = (BTreeSet::from([node(3)]), true);
-    cluster.set_desired(&set_of(2, &[2, 1, 3]));
-    cluster.run_until_stable();
+    cluster.apply_layout(2, &[2, 1, 3]);
     assert_eq!(cluster.config(1), &ReplicaConfig::new(set_of(2, &[2, 1, 3])));
 }
 
@@ -303,8 +299,7 @@ fn third_pending_set_replaces_an_absent_node_that_both_others_wait_for() {
     let stuck = first.with_pending(set_of(3, &[1, 4, 5])).unwrap();
     cluster.nodes.values_mut().for_each(|ownership| ownership.adopt(stuck.clone()));
     cluster.offline.insert(node(4));
-    cluster.set_desired(&set_of(4, &[1, 5, 6]));
-    cluster.run_until_stable();
+    cluster.apply_layout(4, &[1, 5, 6]);
     assert_eq!(*cluster.nodes[&node(1)].config(), stuck);
 
     cluster.absent = true;
@@ -337,8 +332,7 @@ fn two_dead_pending_sets_do_not_block_a_third() {
     cluster.nodes.values_mut().for_each(|ownership| ownership.adopt(pending.clone()));
     cluster.offline = BTreeSet::from([2, 3].map(node));
     (2..=3).for_each(|number| cluster.declare_dead(number, true));
-    cluster.set_desired(&set_of(4, &[4]));
-    cluster.run_until_stable();
+    cluster.apply_layout(4, &[4]);
     assert_eq!(cluster.config(4), &ReplicaConfig::new(set_of(4, &[4])));
 }
 
