@@ -104,6 +104,18 @@ fn assert_rejected(text: &str, expected: &str) {
     assert_eq!(error, format!("{PATH}:{expected}"));
 }
 
+/// Asserts that a top-level `line` is rejected, and that the error quotes it.
+#[track_caller]
+fn assert_line_rejected(line: &str, reason: &str) {
+    assert_rejected(&with_line(line), &format!("1: {line}: {reason}"));
+}
+
+/// Asserts that `line` is rejected in `section`, and that the error quotes both.
+#[track_caller]
+fn assert_field_rejected(section: &str, line: &str, reason: &str) {
+    assert_rejected(&with_section(&format!("[{section}]\n{line}")), &format!("11: {section}.{line}: {reason}"));
+}
+
 /// Returns the minimal configuration with `line` as line 1, replacing any other line for the same field.
 fn with_line(line: &str) -> String {
     let field = line.split(" =").next().unwrap_or_default();
@@ -318,91 +330,60 @@ fn syntax_errors_name_the_line() {
 
 #[test]
 fn type_errors_quote_the_value() {
-    assert_rejected(
-        &with_line("shards = \"two\""),
-        "1: shards = \"two\": invalid type: string \"two\", expected an integer",
+    assert_line_rejected("shards = \"two\"", "invalid type: string \"two\", expected an integer");
+    assert_line_rejected("http = 1", "invalid type: integer `1`, expected a section");
+    assert_line_rejected("name = 1", "invalid type: integer `1`, expected a string");
+    assert_line_rejected(
+        "request_timeout = 2",
+        "invalid type: integer `2`, expected a quoted duration, such as \"500ms\" or \"2s\"",
     );
-    assert_rejected(&with_line("http = 1"), "1: http = 1: invalid type: integer `1`, expected a section");
-    assert_rejected(&with_line("name = 1"), "1: name = 1: invalid type: integer `1`, expected a string");
-    assert_rejected(
-        &with_line("request_timeout = 2"),
-        "1: request_timeout = 2: invalid type: integer `2`, expected a quoted duration, such as \"500ms\" or \"2s\"",
-    );
-    assert_rejected(
-        &with_section("[feed]\nbytes_max = \"4 MB\""),
-        "11: feed.bytes_max = \"4 MB\": invalid size; expected an integer with an optional unit (B, KiB, MiB or \
-         GiB), such as \"4 MiB\"",
+    assert_field_rejected(
+        "feed",
+        "bytes_max = \"4 MB\"",
+        "invalid size; expected an integer with an optional unit (B, KiB, MiB or GiB), such as \"4 MiB\"",
     );
 }
 
 #[test]
 fn out_of_range_errors_give_the_valid_range() {
-    assert_rejected(&with_line("shards = 0"), "1: shards = 0: must be between 1 and 64");
-    assert_rejected(&with_line("shards = 65"), "1: shards = 65: must be between 1 and 64");
-    assert_rejected(&with_line("shards = -1"), "1: shards = -1: must be between 1 and 64");
-    assert_rejected(&with_line("drain_time = \"61s\""), "1: drain_time = \"61s\": must be at most \"1m\"");
-    assert_rejected(
-        &with_line("request_timeout = \"61s\""),
-        "1: request_timeout = \"61s\": must be between \"1ms\" and \"1m\"",
+    assert_line_rejected("shards = 0", "must be between 1 and 64");
+    assert_line_rejected("shards = 65", "must be between 1 and 64");
+    assert_line_rejected("shards = -1", "must be between 1 and 64");
+    assert_line_rejected("drain_time = \"61s\"", "must be at most \"1m\"");
+    assert_line_rejected("request_timeout = \"61s\"", "must be between \"1ms\" and \"1m\"");
+    assert_line_rejected("request_timeout = \"0s\"", "must be between \"1ms\" and \"1m\"");
+    assert_field_rejected(
+        "feed",
+        "bytes_max = 1000",
+        "must be between 1 MiB and 1024 GiB, or 0 to turn the change feed off",
     );
-    assert_rejected(
-        &with_line("request_timeout = \"0s\""),
-        "1: request_timeout = \"0s\": must be between \"1ms\" and \"1m\"",
-    );
-    assert_rejected(
-        &with_section("[feed]\nbytes_max = 1000"),
-        "11: feed.bytes_max = 1000: must be between 1 MiB and 1024 GiB, or 0 to turn the change feed off",
-    );
-    assert_rejected(
-        &with_section("[storage]\nread_threads = 0"),
-        "11: storage.read_threads = 0: must be between 1 and 64",
-    );
-    assert_rejected(
-        &with_section("[storage]\nblock_cache = \"1 MiB\""),
-        "11: storage.block_cache = \"1 MiB\": must be between 8 MiB and 1024 GiB",
-    );
-    assert_rejected(
-        &with_section("[storage]\nitem_cache = 0"),
-        "11: storage.item_cache = 0: must be between 1 MiB and 1024 GiB",
-    );
-    assert_rejected(
-        &with_section("[storage]\nwrite_buffers = 1"),
-        "11: storage.write_buffers = 1: must be between 16 MiB and 1024 GiB",
-    );
+    assert_field_rejected("storage", "read_threads = 0", "must be between 1 and 64");
+    assert_field_rejected("storage", "block_cache = \"1 MiB\"", "must be between 8 MiB and 1024 GiB");
+    assert_field_rejected("storage", "item_cache = 0", "must be between 1 MiB and 1024 GiB");
+    assert_field_rejected("storage", "write_buffers = 1", "must be between 16 MiB and 1024 GiB");
 }
 
 #[test]
 fn unknown_value_errors_list_the_valid_values() {
-    assert_rejected(
-        &with_line("durability = \"snyc\""),
-        "1: durability = \"snyc\": did you mean \"sync\"? expected one of \"sync\", \"interval\", \"os\"",
+    assert_line_rejected(
+        "durability = \"snyc\"",
+        "did you mean \"sync\"? expected one of \"sync\", \"interval\", \"os\"",
     );
-    assert_rejected(
-        &with_section("[log]\nlevel = \"loud\""),
-        "11: log.level = \"loud\": expected one of \"error\", \"warn\", \"info\", \"debug\"",
-    );
-    assert_rejected(
-        &with_section("[log]\nslow_requests = \"2h\""),
-        "11: log.slow_requests = \"2h\": must be \"off\" or a duration between \"1ms\" and \"1m\"",
-    );
-    assert_rejected(
-        &with_section("[log]\nformat = \"jsn\""),
-        "11: log.format = \"jsn\": did you mean \"json\"? expected one of \"auto\", \"text\", \"json\", \"journal\"",
+    assert_field_rejected("log", "level = \"loud\"", "expected one of \"error\", \"warn\", \"info\", \"debug\"");
+    assert_field_rejected("log", "slow_requests = \"2h\"", "must be \"off\" or a duration between \"1ms\" and \"1m\"");
+    assert_field_rejected(
+        "log",
+        "format = \"jsn\"",
+        "did you mean \"json\"? expected one of \"auto\", \"text\", \"json\", \"journal\"",
     );
 }
 
 #[test]
 fn invalid_names_and_empty_paths_are_rejected() {
     for name in ["", "N1", "n_1", &"n".repeat(33)] {
-        assert_rejected(
-            &with_line(&format!("name = \"{name}\"")),
-            &format!("1: name = \"{name}\": must be 1 to 32 characters from a-z, 0-9 and -"),
-        );
+        assert_line_rejected(&format!("name = \"{name}\""), "must be 1 to 32 characters from a-z, 0-9 and -");
     }
-    assert_rejected(
-        &with_line("data_dir = \"\""),
-        "1: data_dir = \"\": the path is empty; use an absolute path or one relative to this file",
-    );
+    assert_line_rejected("data_dir = \"\"", "the path is empty; use an absolute path or one relative to this file");
 }
 
 #[test]
@@ -416,9 +397,9 @@ fn unusable_addresses_are_rejected() {
     let syntax = quorate_protocol::types::HostPortError::Syntax;
     assert_rejected(&with_line("listen = \"localhost\""), &format!("1: listen = \"localhost\": {syntax}"));
     assert_rejected(&with_line("seeds = [\"kv1\"]"), &format!("1: seeds = \"kv1\": {syntax}"));
-    assert_rejected(
-        &with_line("listen = \"10.0.0.1:0\""),
-        "1: listen = \"10.0.0.1:0\": port 0 selects a different port on every start; use a fixed port, such as 7400",
+    assert_line_rejected(
+        "listen = \"10.0.0.1:0\"",
+        "port 0 selects a different port on every start; use a fixed port, such as 7400",
     );
     assert_rejected(
         &with_line("listen = \"0.0.0.0:7400\""),
@@ -427,10 +408,7 @@ fn unusable_addresses_are_rejected() {
     );
     for advertise in ["0.0.0.0:7400", "[::]:7400", "224.0.0.1:7400"] {
         let reason = "peers cannot connect to a wildcard or multicast address; use an address that they can reach";
-        assert_rejected(
-            &with_line(&format!("advertise = \"{advertise}\"")),
-            &format!("1: advertise = \"{advertise}\": {reason}"),
-        );
+        assert_line_rejected(&format!("advertise = \"{advertise}\""), reason);
     }
 }
 
@@ -495,9 +473,10 @@ fn hosts_with_scheme_port_or_path_are_rejected() {
 
 #[test]
 fn tls_listener_cannot_share_the_address_of_the_plain_one() {
-    assert_rejected(
-        &with_section("[http.data]\nlisten = \"127.0.0.1:7480\""),
-        "11: http.data.listen = \"127.0.0.1:7480\": http.listen already uses this address; choose another port",
+    assert_field_rejected(
+        "http.data",
+        "listen = \"127.0.0.1:7480\"",
+        "http.listen already uses this address; choose another port",
     );
 }
 

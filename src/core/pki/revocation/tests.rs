@@ -8,7 +8,7 @@ use crate::{CredentialFiles, Credentials, Leaf, PeerError, ReloadableCredentials
 const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A temporary directory with a CA and the certificates that it issues.
+/// A temporary directory with a CA, the node `n1` and the other certificates that the CA issues.
 struct CertDir {
     dir: tempfile::TempDir,
     authority: Authority,
@@ -18,7 +18,9 @@ impl CertDir {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create(dir.path(), CLUSTER, HOUR, CertTime::now()).unwrap();
-        Self { dir, authority }
+        let fixture = Self { dir, authority };
+        fixture.issue("n1", Role::Node(NodeId::new(1)));
+        fixture
     }
 
     fn issue(&self, name: &str, role: Role) -> Leaf {
@@ -40,7 +42,6 @@ impl CertDir {
 #[test]
 fn only_revoked_clients_and_nodes_are_rejected() {
     let fixture = CertDir::new();
-    fixture.issue("n1", Role::Node(NodeId::new(1)));
     let (n2, app) = (fixture.issue("n2", Role::Node(NodeId::new(2))), fixture.issue("app", Role::Client("app".into())));
     let other = fixture.issue("other", Role::Client("other".into()));
     fixture.revoke(&app);
@@ -61,7 +62,6 @@ fn only_revoked_clients_and_nodes_are_rejected() {
 #[test]
 fn reissued_certificate_with_the_same_name_is_accepted() {
     let fixture = CertDir::new();
-    fixture.issue("n1", Role::Node(NodeId::new(1)));
     let stolen = fixture.issue("app", Role::Client("app".into()));
     fixture.revoke(&stolen);
     let again = fixture.authority.issue("app", Role::Client("app".into()), HOUR, CertTime::now()).unwrap();
@@ -84,7 +84,6 @@ fn revoking_twice_changes_nothing() {
 #[test]
 fn every_crl_in_a_file_applies() {
     let fixture = CertDir::new();
-    fixture.issue("n1", Role::Node(NodeId::new(1)));
     let [gone, stolen, third] =
         ["gone", "stolen", "third"].map(|name| fixture.issue(name, Role::client(name).unwrap()));
     let path = fixture.revoke(&gone).crl_path;
@@ -108,7 +107,6 @@ fn every_crl_in_a_file_applies() {
 #[test]
 fn shorter_crl_undoes_no_revocation() {
     let fixture = CertDir::new();
-    fixture.issue("n1", Role::Node(NodeId::new(1)));
     let leaves = ["one", "other"].map(|name| fixture.issue(name, Role::client(name).unwrap()));
     let load = || Credentials::load_at(&fixture.files("n1", true), CertTime::now()).unwrap();
     let path = fixture.revoke(&leaves[0]).crl_path;
@@ -135,7 +133,6 @@ fn issue_with_random_serial(fixture: &CertDir, minutes_ago: u64) -> CertificateD
 #[test]
 fn revocation_covers_exactly_the_earlier_certificates_of_the_identity() {
     let fixture = CertDir::new();
-    fixture.issue("n1", Role::Node(NodeId::new(1)));
     let issue = |role| fixture.authority.issue("ops", role, HOUR, CertTime::now()).unwrap().certificate().clone();
     let client = issue(Role::client("ops").unwrap());
     let mut history = [20, 10].map(|minutes_ago| issue_with_random_serial(&fixture, minutes_ago)).to_vec();
@@ -156,7 +153,6 @@ fn revocation_covers_exactly_the_earlier_certificates_of_the_identity() {
 #[test]
 fn expired_crl_still_applies() {
     let fixture = CertDir::new();
-    fixture.issue("n1", Role::Node(NodeId::new(1)));
     let app = fixture.issue("app", Role::Client("app".into()));
     let long_ago = CertTime::now().before(NEXT_UPDATE * 2);
     revoke(&fixture.authority, fixture.dir.path(), app.certificate(), long_ago).unwrap();
@@ -169,7 +165,6 @@ fn expired_crl_still_applies() {
 fn foreign_and_corrupt_crls_are_rejected() {
     let (fixture, other) = (CertDir::new(), CertDir::new());
     let app = other.issue("app", Role::Client("app".into()));
-    fixture.issue("n1", Role::Node(NodeId::new(1)));
     let foreign = revoke(&fixture.authority, fixture.dir.path(), app.certificate(), CertTime::now()).unwrap_err();
     assert!(foreign.to_string().contains("was not issued by this CA"), "{foreign}");
 
@@ -190,7 +185,6 @@ fn crl_of_one_ca_does_not_affect_the_other_ca() {
     let (old, new) = (CertDir::new(), CertDir::new());
     let stolen = old.issue("app", Role::Client("app".into()));
     let kept = new.issue("app2", Role::Client("app2".into()));
-    new.issue("n1", Role::Node(NodeId::new(1)));
     let list = old.revoke(&stolen).crl_path;
     let bundle = new.dir.path().join("both.crt");
     fs::write(&bundle, format!("{}{}", new.authority.certificate_pem(), old.authority.certificate_pem())).unwrap();

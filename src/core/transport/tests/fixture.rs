@@ -17,7 +17,7 @@ use crate::*;
 pub(super) const CLUSTER: ClusterId = ClusterId::new(7);
 pub(super) const SERVER: NodeId = NodeId::new(1);
 pub(super) const PEER: NodeId = NodeId::new(2);
-const HOUR: Duration = Duration::from_secs(3600);
+pub(super) const HOUR: Duration = Duration::from_secs(3600);
 /// Time after which a waiting test fails.
 pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -72,7 +72,11 @@ impl Fixture {
     }
 
     pub(super) fn credentials(&self, role: Role) -> Credentials {
-        let leaf = self.authority.issue("x", role, HOUR, CertTime::now()).unwrap();
+        self.credentials_valid_for(role, HOUR)
+    }
+
+    pub(super) fn credentials_valid_for(&self, role: Role, lifetime: Duration) -> Credentials {
+        let leaf = self.authority.issue("x", role, lifetime, CertTime::now()).unwrap();
         Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).unwrap()
     }
 
@@ -142,6 +146,19 @@ impl Fixture {
     pub(super) async fn open_client(&self, role: Role, server: &TestServer) -> TestClient {
         TestClient::start(self.connect(role, server).await.unwrap()).await
     }
+}
+
+/// Starts a server under a new CA.
+pub(super) fn serve<H: RequestHandler + Clone + Send + Sync + 'static>(handler: H) -> (Fixture, TestServer) {
+    let fixture = Fixture::new();
+    let server = fixture.serve(handler);
+    (fixture, server)
+}
+
+/// Opens a session from a new endpoint, as a client with the given configuration.
+pub(super) async fn dial(config: quinn::ClientConfig, address: SocketAddr) -> Result<Session, SessionError> {
+    let endpoint = bind(loopback(), None, None).unwrap();
+    connect(&endpoint, config, address, None, &hello(None), SessionOptions::new(ConnectionPurpose::Client)).await
 }
 
 pub(super) fn loopback() -> SocketAddr {

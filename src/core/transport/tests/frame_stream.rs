@@ -22,8 +22,7 @@ const MIB: usize = 1024 * KIB;
 
 #[tokio::test]
 async fn pipelined_frames_of_one_size_are_echoed_in_order() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let conn = fixture.open_client(Role::Node(PEER), &server).await;
     let count = 20_000;
     for n in 0..count {
@@ -41,8 +40,7 @@ async fn pipelined_frames_of_one_size_are_echoed_in_order() {
 
 #[tokio::test]
 async fn large_bulk_frame_does_not_delay_requests() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let conn = fixture.open_client(Role::Node(PEER), &server).await;
     let large = u64::MAX;
     conn.send(StreamClass::Bulk, frame(Kind::Get, large, vec![0; 48 * MIB])).await;
@@ -63,9 +61,8 @@ async fn large_bulk_frame_does_not_delay_requests() {
 /// so the connection cannot get far between the check of its counters and the small write.
 #[tokio::test]
 async fn small_frame_interrupts_bulk_data_that_quic_is_sending() {
-    let fixture = Fixture::new();
     let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
-    let server = fixture.serve(move |peer: &Peer, _: &FrameSender, _: Frame| {
+    let (fixture, server) = serve(move |peer: &Peer, _: &FrameSender, _: Frame| {
         tx.send(peer.connection().stats().udp_rx.bytes).unwrap();
     });
     let mut session = fixture.connect(Role::Node(PEER), &server).await.unwrap();
@@ -84,8 +81,7 @@ async fn small_frame_interrupts_bulk_data_that_quic_is_sending() {
 /// The large replies are queued first, and are more than the queue of the normal stream could hold.
 #[tokio::test]
 async fn small_reply_overtakes_a_backlog_of_large_replies() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
+    let (fixture, server) = serve(|_: &Peer, sender: &FrameSender, request: Frame| {
         if request.header.correlation == 1 {
             (0..16).for_each(|_| sender.try_send(frame(Kind::GetReply, 2, vec![0; MIB])).unwrap());
         }
@@ -112,8 +108,7 @@ fn backlog_of_large_replies_leaves_quota_for_smaller_ones() {
 
 #[tokio::test]
 async fn large_frames_that_miss_their_deadline_are_not_sent() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
+    let (fixture, server) = serve(|_: &Peer, sender: &FrameSender, request: Frame| {
         let reply = frame(Kind::GetReply, request.header.correlation, vec![0; MIB]);
         sender.try_send_within(reply, Some(Duration::ZERO)).unwrap();
     });
@@ -129,10 +124,7 @@ async fn large_frames_that_miss_their_deadline_are_not_sent() {
 /// Regression test: small frames were all sent, in order, however long they had waited for the link.
 #[tokio::test]
 async fn backlog_of_small_frames_is_overtaken_and_dropped_when_late() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
-        sender.try_send(frame(Kind::GetReply, request.header.correlation, "")).unwrap();
-    });
+    let (fixture, server) = serve(acknowledge);
     let conn = fixture.open_client(Role::Node(PEER), &server).await;
     let sender = conn.senders.sender(StreamClass::Normal);
     // The runtime has one thread, so the writer finds all of these at once. They exceed two congestion windows.
@@ -149,10 +141,7 @@ async fn backlog_of_small_frames_is_overtaken_and_dropped_when_late() {
 /// Regression test: a busy link refused requests from 12 MiB on, so that sloppy writes turned to fallbacks.
 #[tokio::test]
 async fn link_that_delivers_accepts_all_requests_of_a_shard() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
-        sender.try_send(frame(Kind::GetReply, request.header.correlation, "")).unwrap();
-    });
+    let (fixture, server) = serve(acknowledge);
     let conn = fixture.open_client(Role::Node(PEER), &server).await;
     let request = untimed_frame(1, 60 * KIB);
     (0..1024).for_each(|_| conn.senders.send(StreamClass::Normal, request.clone()).unwrap());
@@ -171,6 +160,11 @@ fn backlog_is_reported_only_while_reads_keep_ending_within_a_frame() {
     assert_eq!(reported.map(|(ms, _)| ms).collect::<Vec<_>>(), [95, 105]);
 }
 
+/// Replies to each request with an empty body.
+fn acknowledge(_: &Peer, sender: &FrameSender, Frame { header, .. }: Frame) {
+    sender.try_send(frame(Kind::GetReply, header.correlation, "")).unwrap();
+}
+
 /// Returns a request that has no deadline.
 fn untimed_frame(correlation: u64, bytes: usize) -> Bytes {
     Frame::new(Header::new(Kind::Get, correlation, 0, LayoutId::default()), vec![0; bytes].into()).to_bytes()
@@ -178,10 +172,9 @@ fn untimed_frame(correlation: u64, bytes: usize) -> Bytes {
 
 #[tokio::test]
 async fn send_fails_immediately_when_a_paused_peer_fills_the_queue() {
-    let fixture = Fixture::new();
     let received = Arc::new(AtomicUsize::new(0));
     let counter = received.clone();
-    let server = fixture.serve(move |_: &Peer, _: &FrameSender, _: Frame| {
+    let (fixture, server) = serve(move |_: &Peer, _: &FrameSender, _: Frame| {
         counter.fetch_add(1, Ordering::Relaxed);
     });
     let conn = fixture.open_client(Role::Node(PEER), &server).await;
@@ -211,8 +204,7 @@ async fn send_fails_immediately_when_a_paused_peer_fills_the_queue() {
 
 #[tokio::test]
 async fn paused_reader_detects_a_closed_connection() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|peer: &Peer, _: &FrameSender, _: Frame| peer.close(CloseCode::Done, "enough"));
+    let (fixture, server) = serve(|peer: &Peer, _: &FrameSender, _: Frame| peer.close(CloseCode::Done, "enough"));
     let (senders, client_session) = fixture.connect(client(), &server).await.unwrap().into_client().await.unwrap();
     let gate = ReadGate::new();
     gate.close();

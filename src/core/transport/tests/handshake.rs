@@ -22,8 +22,7 @@ async fn assert_both_report(server: &TestServer, result: Result<Session, Session
 
 #[tokio::test]
 async fn handshake_identifies_the_server_for_every_role() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     for role in [Role::Node(PEER), client(), Role::admin("ops").unwrap()] {
         let session = fixture.connect(role, &server).await.unwrap();
         assert_eq!(session.peer().node(), Some(SERVER));
@@ -35,8 +34,7 @@ async fn handshake_identifies_the_server_for_every_role() {
 
 #[tokio::test]
 async fn peer_from_another_cluster_is_rejected() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let wrong = Hello { cluster: Some(ClusterId::new(99)), ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &wrong).await;
     let expected = format!("the peer belongs to cluster {}, this process to {CLUSTER}", ClusterId::new(99));
@@ -58,16 +56,14 @@ async fn client_validates_the_hello_of_the_server() {
 
 #[tokio::test]
 async fn node_without_a_cluster_completes_the_handshake() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let no_cluster = Hello { cluster: None, ..hello(Some(PEER)) };
     fixture.connect_with_hello(Role::Node(PEER), &server, &no_cluster).await.unwrap();
 }
 
 #[tokio::test]
 async fn hello_that_contradicts_the_certificate_is_rejected() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     for (role, node, expected) in [
         (
             Role::Node(PEER),
@@ -84,8 +80,7 @@ async fn hello_that_contradicts_the_certificate_is_rejected() {
 
 #[tokio::test]
 async fn disjoint_version_ranges_are_rejected() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let newer = Hello { version_min: 11, version_max: 12, ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &newer).await;
     assert_both_report(
@@ -188,8 +183,7 @@ async fn policy_can_reject_a_peer_based_on_its_hello() {
 
 #[tokio::test]
 async fn unexpected_node_is_rejected() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let endpoint = bind(loopback(), None, None).unwrap();
     let config = fixture.client_config(client(), ConnectionPurpose::Client);
     let options = SessionOptions::new(ConnectionPurpose::Client);
@@ -206,8 +200,7 @@ async fn connect_without_hello(fixture: &Fixture, server: &TestServer) -> quinn:
 
 #[tokio::test]
 async fn hello_of_a_later_version_with_more_fields_is_accepted() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let later = encode_control(&(Hello { version_max: u8::MAX, ..hello(None) }, "a new field"));
     let connection = connect_without_hello(&fixture, &server).await;
     let (mut send, mut receive) = connection.open_bi().await.unwrap();
@@ -236,8 +229,7 @@ async fn connection_without_a_hello_is_closed_at_the_deadline() {
 
 #[tokio::test]
 async fn invalid_first_frame_closes_the_connection() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let cut = frame(Kind::Hello, 0, vec![0; 100]).slice(..60);
     for (bytes, expected) in [
         (frame(Kind::Get, 1, &b"hm"[..]), "the first frame must be a hello, but its kind is 32"),
@@ -283,30 +275,23 @@ async fn certificate_from_another_ca_is_rejected_with_a_reason() {
 
 #[tokio::test]
 async fn expired_client_certificate_is_rejected_with_a_reason() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
-    let hour = Duration::from_secs(3600);
-    let then = CertTime::now().before(2 * hour);
-    let leaf = fixture.authority.issue("x", client(), hour, then).unwrap();
+    let (fixture, server) = serve(echo);
+    let then = CertTime::now().before(2 * HOUR);
+    let leaf = fixture.authority.issue("x", client(), HOUR, then).unwrap();
     let expired = Credentials::from_leaf(&fixture.authority, &leaf, then).unwrap();
     let crypto = quorate_pki::tls::quic_client_config(&expired, ExpectedNode::AnyNode).unwrap();
     let config = client_config(crypto, ConnectionPurpose::Client);
-    let endpoint = bind(loopback(), None, None).unwrap();
-    let options = SessionOptions::new(ConnectionPurpose::Client);
-    let error = connect(&endpoint, config, server.address, None, &hello(None), options).await.unwrap_err().to_string();
+    let error = dial(config, server.address).await.unwrap_err().to_string();
     assert!(error.contains("rejected by the peer:"), "{error}");
     assert!(error.contains("expired at"), "{error}");
 }
 
 #[tokio::test]
 async fn wrong_alpn_protocol_is_rejected_with_a_reason() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let tls = tls_client_config(&fixture.credentials(client()), ALPN_HTTP, ExpectedNode::AnyNode).unwrap();
     let config = client_config(tls.try_into().unwrap(), ConnectionPurpose::Client);
-    let endpoint = bind(loopback(), None, None).unwrap();
-    let options = SessionOptions::new(ConnectionPurpose::Client);
-    let error = connect(&endpoint, config, server.address, None, &hello(None), options).await.unwrap_err().to_string();
+    let error = dial(config, server.address).await.unwrap_err().to_string();
     assert!(error.contains("rejected by the peer: incompatible application protocol"), "{error}");
     server.assert_closed_with("rejected the peer: incompatible application protocol").await;
 }

@@ -266,8 +266,7 @@ async fn link_uses_a_new_address_only_after_its_session_ends() {
 
 #[tokio::test]
 async fn stopped_link_goes_down_and_stays_down() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let (link, owner, task) = connected_link(&fixture, server.address, ConnectionPurpose::Data).await;
     link.stop();
     within("the end of the task", task).await.unwrap();
@@ -277,8 +276,7 @@ async fn stopped_link_goes_down_and_stays_down() {
 
 #[tokio::test]
 async fn dropping_the_driver_takes_the_link_down() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let (link, _, task) = connected_link(&fixture, server.address, ConnectionPurpose::Data).await;
     task.abort();
     wait_until("the end of the link", || !link.is_up()).await;
@@ -367,8 +365,7 @@ impl LinkOwner for LocalOwner {
 
 #[tokio::test]
 async fn link_owner_does_not_need_to_be_send() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let connect_options = RecordingOwner::new(&fixture, ConnectionPurpose::Data).connect_options;
     let events = Rc::new(RefCell::new(Vec::new()));
     let owner = LocalOwner { connect_options, events: events.clone() };

@@ -22,8 +22,7 @@ async fn rpc_client(fixture: &Fixture, server: &TestServer) -> RpcClient {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_calls_each_receive_their_own_reply() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let rpc = Arc::new(rpc_client(&fixture, &server).await);
     let mut calls = tokio::task::JoinSet::new();
     for n in 0..2000_usize {
@@ -44,8 +43,7 @@ async fn concurrent_calls_each_receive_their_own_reply() {
 
 #[tokio::test]
 async fn call_without_a_reply_times_out() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|_: &Peer, _: &FrameSender, _: Frame| {});
+    let (fixture, server) = serve(|_: &Peer, _: &FrameSender, _: Frame| {});
     let rpc = rpc_client(&fixture, &server).await;
     let timeout = Duration::from_millis(50);
     let error = rpc.call(Kind::Get, Bytes::new(), timeout).await.unwrap_err();
@@ -56,8 +54,7 @@ async fn call_without_a_reply_times_out() {
 
 #[tokio::test]
 async fn error_frame_is_returned_as_a_rejection() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
+    let (fixture, server) = serve(|_: &Peer, sender: &FrameSender, request: Frame| {
         let failure = Failure::new(FailureCode::Overloaded, "the inbox is full");
         sender.try_send(failure_frame(request.header.correlation, &failure)).unwrap();
     });
@@ -68,8 +65,8 @@ async fn error_frame_is_returned_as_a_rejection() {
 
 #[tokio::test]
 async fn requests_in_flight_fail_with_the_reason_when_the_session_ends() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|peer: &Peer, _: &FrameSender, _: Frame| peer.close(CloseCode::Done, "n1 is stopping"));
+    let (fixture, server) =
+        serve(|peer: &Peer, _: &FrameSender, _: Frame| peer.close(CloseCode::Done, "n1 is stopping"));
     let rpc = rpc_client(&fixture, &server).await;
     let error = rpc.call(Kind::Get, Bytes::new(), TIMEOUT).await.unwrap_err();
     assert!(matches!(&error, CallError::ConnectionLost(reason) if reason.contains("n1 is stopping")), "{error}");
@@ -79,10 +76,9 @@ async fn requests_in_flight_fail_with_the_reason_when_the_session_ends() {
 
 #[tokio::test]
 async fn late_reply_does_not_reach_the_next_request() {
-    let fixture = Fixture::new();
     // The server withholds its reply to the first request until the second arrives, and then replies to both.
     let before = Arc::new(std::sync::Mutex::new(None::<u64>));
-    let server = fixture.serve(move |peer: &Peer, sender: &FrameSender, request: Frame| {
+    let (fixture, server) = serve(move |peer: &Peer, sender: &FrameSender, request: Frame| {
         if request.body.is_empty() {
             *before.lock().unwrap() = Some(request.header.correlation);
             return;
@@ -99,8 +95,7 @@ async fn late_reply_does_not_reach_the_next_request() {
 
 #[tokio::test]
 async fn dropping_the_client_closes_the_session() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let rpc = rpc_client(&fixture, &server).await;
     rpc.call(Kind::Get, Bytes::new(), TIMEOUT).await.unwrap();
     drop(rpc);

@@ -28,9 +28,8 @@ fn failure(frame: &Frame) -> Failure {
 
 #[tokio::test]
 async fn forbidden_frame_kinds_are_rejected_and_not_delivered() {
-    let fixture = Fixture::new();
     let delivered = RecordingHandler::default();
-    let server = fixture.serve(delivered.clone());
+    let (fixture, server) = serve(delivered.clone());
     let conn = fixture.open_client(client(), &server).await;
     let request = [Kind::Merge, Kind::Read, Kind::Create, Kind::State, Kind::GetReply];
     for (n, kind) in (0..).zip(request) {
@@ -55,9 +54,8 @@ async fn forbidden_frame_kinds_are_rejected_and_not_delivered() {
 
 #[tokio::test]
 async fn each_role_may_send_its_own_frame_kinds() {
-    let fixture = Fixture::new();
     let delivered = RecordingHandler::default();
-    let server = fixture.serve(delivered.clone());
+    let (fixture, server) = serve(delivered.clone());
     for (role, kind) in [(Role::Node(PEER), Kind::Merge), (Role::admin("ops").unwrap(), Kind::Create)] {
         let conn = fixture.open_client(role, &server).await;
         conn.send(StreamClass::Normal, frame(kind, 1, &b""[..])).await;
@@ -68,9 +66,8 @@ async fn each_role_may_send_its_own_frame_kinds() {
 
 #[tokio::test]
 async fn unknown_kinds_and_critical_flags_return_unsupported() {
-    let fixture = Fixture::new();
     let delivered = RecordingHandler::default();
-    let server = fixture.serve(delivered.clone());
+    let (fixture, server) = serve(delivered.clone());
     let conn = fixture.open_client(client(), &server).await;
     let changed = |correlation: u64, at: usize, to: u8| {
         let mut bytes = frame(Kind::Get, correlation, &b"x"[..]).to_vec();
@@ -95,8 +92,7 @@ async fn unknown_kinds_and_critical_flags_return_unsupported() {
 
 #[tokio::test]
 async fn unsupported_reply_is_delivered_as_an_error() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
+    let (fixture, server) = serve(|_: &Peer, sender: &FrameSender, request: Frame| {
         let mut bytes = frame(Kind::GetReply, request.header.correlation, &b"x"[..]).to_vec();
         bytes[5] = 250;
         sender.try_send(bytes.into()).unwrap();
@@ -110,8 +106,7 @@ async fn unsupported_reply_is_delivered_as_an_error() {
 
 #[tokio::test]
 async fn request_on_a_reply_stream_closes_the_session() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(|_: &Peer, sender: &FrameSender, _: Frame| {
+    let (fixture, server) = serve(|_: &Peer, sender: &FrameSender, _: Frame| {
         sender.try_send(frame(Kind::Get, 1, &b""[..])).unwrap();
     });
     let conn = fixture.open_client(client(), &server).await;
@@ -129,8 +124,7 @@ async fn write_raw(session: &mut Session, bytes: Bytes, finish: bool) {
 
 #[tokio::test]
 async fn malformed_frames_end_their_own_session_only() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let bystander = fixture.open_client(client(), &server).await;
     let full = frame(Kind::Get, 1, vec![0; 100]);
     let mut version = full.to_vec();
@@ -158,8 +152,7 @@ async fn malformed_frames_end_their_own_session_only() {
 
 #[tokio::test]
 async fn frame_limit_depends_on_the_sender() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let large = frame(Kind::Get, 1, vec![0; CLIENT_FRAME_BYTES_MAX]);
     let node = fixture.open_client(Role::Node(PEER), &server).await;
     node.send(StreamClass::Bulk, large.clone()).await;
@@ -181,8 +174,7 @@ async fn frame_limit_depends_on_the_sender() {
 
 #[tokio::test]
 async fn peer_cannot_exceed_the_stream_limit() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let session = fixture.connect(client(), &server).await.unwrap();
     let connection = session.peer().connection();
     let mut streams = Vec::new();
@@ -195,8 +187,7 @@ async fn peer_cannot_exceed_the_stream_limit() {
 
 #[tokio::test]
 async fn traffic_is_counted_for_open_and_closed_connections() {
-    let fixture = Fixture::new();
-    let server = fixture.serve(echo);
+    let (fixture, server) = serve(echo);
     let conn = fixture.open_client(client(), &server).await;
     conn.send(StreamClass::Normal, frame(Kind::Get, 1, vec![7_u8; 50_000])).await;
     conn.wait_for_replies(1).await;

@@ -10,18 +10,11 @@ use quorate_protocol::wire::{Frame, Kind};
 use super::fixture::*;
 use crate::*;
 
-impl Fixture {
-    /// Returns credentials that expire after `lifetime`.
-    fn credentials_valid_for(&self, role: Role, lifetime: Duration) -> Credentials {
-        let leaf = self.authority.issue("x", role, lifetime, CertTime::now()).unwrap();
-        Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).unwrap()
-    }
-}
-
-const HOUR: Duration = Duration::from_secs(3600);
-
 /// Starts a server with reloadable credentials that reports each session's close reason.
-fn serve(credentials: ReloadableCredentials, close_reasons: std::sync::mpsc::Sender<String>) -> std::net::SocketAddr {
+fn serve_reloadable(
+    credentials: ReloadableCredentials,
+    close_reasons: std::sync::mpsc::Sender<String>,
+) -> std::net::SocketAddr {
     let crypto = quic_server_config(&credentials.current()).unwrap();
     let endpoint = bind(loopback(), Some(server_config(crypto, ConnectionPurpose::Data)), None).unwrap();
     let address = endpoint.local_addr().unwrap();
@@ -53,8 +46,8 @@ async fn connect_with(credentials: &Credentials, address: std::net::SocketAddr) 
 async fn session_closes_when_either_certificate_expires() {
     let fixture = Fixture::new();
     let (close_reasons, ended) = std::sync::mpsc::channel();
-    let node = ReloadableCredentials::new(fixture.credentials_valid_for(Role::Node(SERVER), HOUR));
-    let address = serve(node, close_reasons.clone());
+    let node = ReloadableCredentials::new(fixture.credentials(Role::Node(SERVER)));
+    let address = serve_reloadable(node, close_reasons.clone());
     let conn = connect_with(&fixture.credentials_valid_for(client(), Duration::from_secs(2)), address).await;
     conn.senders.send(StreamClass::Normal, frame(Kind::Get, 1, "a")).unwrap();
     conn.wait_for_replies(1).await;
@@ -63,8 +56,8 @@ async fn session_closes_when_either_certificate_expires() {
     assert!(end.contains("certificate expired at"), "{end}");
 
     let node = ReloadableCredentials::new(fixture.credentials_valid_for(Role::Node(SERVER), Duration::from_secs(2)));
-    let address = serve(node, close_reasons);
-    let conn = connect_with(&fixture.credentials_valid_for(client(), HOUR), address).await;
+    let address = serve_reloadable(node, close_reasons);
+    let conn = connect_with(&fixture.credentials(client()), address).await;
     conn.assert_closed_with("certificate expired at").await;
 }
 
@@ -77,12 +70,12 @@ async fn session_of_a_revoked_client_closes_on_reload() {
     let files = quorate_pki::CredentialFiles::named(dir.path(), "n1");
     let current = ReloadableCredentials::new(Credentials::load_at(&files, CertTime::now()).unwrap());
     let (close_reasons, ended) = std::sync::mpsc::channel();
-    let address = serve(current.clone(), close_reasons);
+    let address = serve_reloadable(current.clone(), close_reasons);
 
     let stolen = fixture.authority.issue("app", client(), HOUR, CertTime::now()).unwrap();
     let thief =
         connect_with(&Credentials::from_leaf(&fixture.authority, &stolen, CertTime::now()).unwrap(), address).await;
-    let honest = connect_with(&fixture.credentials_valid_for(client(), HOUR), address).await;
+    let honest = connect_with(&fixture.credentials(client()), address).await;
     let list =
         revocation::revoke(&fixture.authority, dir.path(), stolen.certificate(), CertTime::now()).unwrap().crl_path;
     let files = quorate_pki::CredentialFiles { crl: Some(list), ..files };
@@ -130,8 +123,8 @@ async fn link_renews_its_session_without_losing_replies() {
     let fixture = Fixture::new();
     let (close_reasons, ended) = std::sync::mpsc::channel();
     let short = Duration::from_secs(4);
-    let server = ReloadableCredentials::new(fixture.credentials_valid_for(Role::Node(SERVER), HOUR));
-    let address = serve(server, close_reasons);
+    let server = ReloadableCredentials::new(fixture.credentials(Role::Node(SERVER)));
+    let address = serve_reloadable(server, close_reasons);
     let mine = ReloadableCredentials::new(fixture.credentials_valid_for(Role::Node(PEER), short));
     let owner = ReloadingOwner {
         endpoint: bind(loopback(), None, None).unwrap(),
@@ -152,7 +145,7 @@ async fn link_renews_its_session_without_losing_replies() {
     wait_until("the link is up", || link.is_up()).await;
     // Reload well before the old certificate expires. The link renews its session within 5 s, so it has left the old
     // session by the time that one closes.
-    mine.reload(fixture.credentials_valid_for(Role::Node(PEER), HOUR)).unwrap();
+    mine.reload(fixture.credentials(Role::Node(PEER))).unwrap();
     let started = std::time::Instant::now();
     let mut sent = 0;
     while started.elapsed() < short + Duration::from_secs(3) {
