@@ -58,13 +58,13 @@ impl CertTime {
         Self(self.0.saturating_sub(duration.as_secs()))
     }
 
-    /// Converts to the time type of rustls.
     /// Returns the time from `now` until this time, or zero if this time has passed.
     #[must_use]
     pub const fn remaining(self, now: Self) -> Duration {
         Duration::from_secs(self.as_unix().saturating_sub(now.as_unix()))
     }
 
+    /// Converts to the time type of rustls.
     pub(crate) fn to_unix_time(self) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs(self.0))
     }

@@ -111,7 +111,7 @@ mod tests {
     use std::time::Duration;
 
     use quorate_protocol::replica::Storage;
-    use quorate_protocol::ring::{LayoutNode, Member, MemberRegistry, RingParameters, Roster};
+    use quorate_protocol::ring::{LayoutNode, MemberRegistry, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, Durability};
     use quorate_storage::{ShardCallbacks, StoreOptions};
 
@@ -154,14 +154,11 @@ mod tests {
 
     /// Loads the stored replica configurations, as a shard does at startup.
     fn replica_configs(store: &Store) -> Vec<ReplicaConfig> {
-        let completed = |_| ();
-        let durable = |_| ();
-        let failed = |_: &str| ();
         let callbacks = ShardCallbacks {
             try_complete: std::sync::Arc::new(|_| false),
-            completed: std::sync::Arc::new(completed),
-            durable: std::sync::Arc::new(durable),
-            failed: std::sync::Arc::new(failed),
+            completed: std::sync::Arc::new(|_| ()),
+            durable: std::sync::Arc::new(|_| ()),
+            failed: std::sync::Arc::new(|_| ()),
         };
         let handle = store.shard_handle(callbacks);
         let mut found = Vec::new();

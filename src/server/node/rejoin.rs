@@ -266,7 +266,7 @@ async fn query(cx: &ControlContext, address: &HostPort) -> Result<SeedState, Box
 mod tests {
     use quorate_protocol::access::AccessPolicy;
     use quorate_protocol::purge::DiskOrigin;
-    use quorate_protocol::ring::{Layout, Member, Removal, RemovedBy, RingParameters, Roster};
+    use quorate_protocol::ring::{Layout, Removal, RemovedBy, RingParameters, Roster};
     use quorate_protocol::types::ClusterId;
 
     use super::*;
@@ -276,9 +276,7 @@ mod tests {
 
     fn seed(hash_seed: u64, remembers_disk: bool) -> SeedState {
         let address: HostPort = "n1:7400".parse().unwrap();
-        let member = Member { id: ME, name: "n1".to_owned(), zone: String::new(), weight: 1, address: address.clone() };
-        let other = Member { id: SEED, name: "n2".to_owned(), ..member.clone() };
-        let roster = Roster::new(vec![member, other]).unwrap();
+        let roster = Roster::sample([1, 2]);
         let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed };
         let metadata = ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap();
         let spec = ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap();

@@ -22,6 +22,7 @@ pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A snapshot of one shard's status and statistics.
 #[derive(Debug, Clone)]
+#[cfg_attr(test, derive(Default))]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct ShardReport {
     /// The time at which the report was created.

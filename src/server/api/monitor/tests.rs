@@ -3,7 +3,7 @@
 use quorate_config::ServerConfig;
 use quorate_frontend::Backend as _;
 use quorate_pki::{Authority, CertTime, Credentials, ReloadableCredentials, Role};
-use quorate_protocol::ring::{Member, RingParameters, Roster};
+use quorate_protocol::ring::{RingParameters, Roster};
 use quorate_protocol::types::{
     BootGeneration, ClusterId, DiskId, Histogram, Instant as Stopwatch, NodeId, PartitionId, WallTime,
 };
@@ -12,7 +12,7 @@ use quorate_shard::{Counters, RequestStats};
 
 use super::*;
 use crate::clock::Clock;
-use crate::metrics::{ShardStats, TurnStats};
+use crate::metrics::ShardStats;
 use crate::shard::status::ShardReport;
 
 const NODES: u16 = 3;
@@ -60,33 +60,14 @@ fn report(shard: u16, shards: u16) -> ShardReport {
     request_stats.round_trips = vec![round_trips; usize::from(NODES)];
     let partitions = (0..PARTITIONS).filter(|partition| partition % shards == shard);
     ShardReport {
-        pins: quorate_shard::PinStats::default(),
-        client_requests: quorate_protocol::wire::RequestCounts::default(),
-        live_bytes: 0,
-        at: Stopwatch::from_nanos(0),
         counters: Counters { gets: 5, ..Counters::default() },
         request_stats,
-        slow_peers: Vec::new(),
-        links: Vec::new(),
-        turns: TurnStats::default(),
-        item_cache: quorate_storage::ItemCacheStats::default(),
-        unverified: false,
-        unverified_partitions: Vec::new(),
-        partitions_without_vote: 0,
-        replicas: quorate_protocol::wire::ReplicaHealth::default(),
-        lost_items: Vec::new(),
-        has_unchecked_votes: false,
         in_sync: partitions.map(|p| (PartitionId::new(p), Some(Stopwatch::from_nanos(0)))).collect(),
         in_flight: 1,
-        oldest_scrub: Duration::ZERO,
         background_share: 1.0,
         hints: (1, 100),
-        key_hints: 0,
         oldest_hint: Duration::from_secs(9),
-        moves: Vec::new(),
-        has_left: false,
-        feed: quorate_shard::FeedStats::default(),
-        has_feed_readers: false,
+        ..ShardReport::default()
     }
 }
 
