@@ -1,4 +1,5 @@
-//! Tests of invalid HTTP requests. Each error names the limit and the remedy, and the stored data is unchanged.
+//! Invalid HTTP requests whose errors depend on a real cluster. Each error names the limit and the remedy, and the
+//! stored data is unchanged. The tests of `quorate-http` cover the requests that never reach a node.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -27,72 +28,10 @@ fn assert_unchanged(cluster: &TestCluster) {
 }
 
 #[test]
-#[ignore = "system"]
-fn cross_origin_requests_and_unknown_hosts_return_403() {
+fn quorums_above_the_replication_factor_are_rejected() {
     let (cluster, http, _) = cluster_with_an_item();
-    let target = item_path("t", "key");
-    let with = |name: &str, value: &str| http.request("GET", &target, &[(name, value)], &[]);
-    with("origin", "https://evil.example").expect_error(403, "not_allowed", &["evil.example", "Origin"]);
-    with("origin", "null").expect_error(403, "not_allowed", &["Origin"]);
-    with("sec-fetch-site", "cross-site").expect_error(403, "not_allowed", &["Sec-Fetch-Site"]);
-    with("host", "evil.example").expect_error(403, "not_allowed", &["evil.example", "http.hosts"]);
-    with("host", "127.0.0.1.evil.example:80").expect_error(403, "not_allowed", &["hosts"]);
-    let write = [("origin", "https://evil.example")];
-    http.request("PUT", &target, &write, b"evil").expect_error(403, "not_allowed", &["evil.example"]);
-    http.request("DELETE", &target, &write, &[]).expect_error(403, "not_allowed", &["evil.example"]);
-    // The status endpoint has the same protection as the data.
-    http.request("GET", "/v1/cluster/status", &write, &[]).expect_error(403, "not_allowed", &["evil.example"]);
-    assert_unchanged(&cluster);
-}
-
-#[test]
-#[ignore = "system"]
-fn requests_without_a_valid_token_are_rejected() {
-    let (cluster, http, _) = cluster_with_an_item();
-    // A wrong token in addition to the correct one, which `HttpClient` sends with every request.
-    let doubled = [("authorization", "Bearer 00000000000000000000000000000000")];
-    let response = http.request("GET", &item_path("t", "key"), &doubled, &[]);
-    assert!([400, 401].contains(&response.status), "{response}");
-    for token in ["", "Authorization: Bearer 00000000000000000000000000000000\r\n", "Authorization: Basic AAAA\r\n"] {
-        let response = send_raw(
-            &http,
-            &format!("GET /v1/kv/t/key HTTP/1.1\r\nHost: localhost\r\n{token}Connection: close\r\n\r\n"),
-        );
-        assert!(response.starts_with("HTTP/1.1 401 ") && response.contains("not_authenticated"), "{response}");
-        assert!(!response.contains("stored"), "{response}");
-    }
-    assert_unchanged(&cluster);
-}
-
-#[test]
-fn malformed_paths_and_parameters_are_rejected() {
-    let (cluster, http, _) = cluster_with_an_item();
-    let bad = |target: &str, needles: &[&str]| drop(http.get(target).expect_error(400, "bad_input", needles));
-    bad("/v1/kv/t/%zz", &["percent-encoding", "%zz", "%25"]);
-    bad("/v1/kv/t/key%4", &["percent-encoding", "%4"]);
-    bad("/v1/kv/t/", &["empty"]);
-    bad("/v1/kv/t", &["no key", "/v1/kv/{table}/{key}"]);
-    bad("/v1/kv/t/a/b/c", &["too many", "%2F"]);
-    bad("/v1/kv/Capital/key", &["a-z"]);
-    bad(&format!("{}?r=0", item_path("t", "key")), &["r = 0", "at least 1"]);
-    bad(&format!("{}?r=8", item_path("t", "key")), &["1 to N", "7"]);
-    bad(&format!("{}?r=4", item_path("t", "key")), &["4", "3"]);
-    bad(&format!("{}?quorum=lax", item_path("t", "key")), &["lax", "strict or sloppy"]);
-    bad(&format!("{}?timeout=5", item_path("t", "key")), &["timeout", "timeout_ms"]);
-    bad(&format!("{}?timeout_ms=60001", item_path("t", "key")), &["60001", "60000"]);
-    let put = |query: &str, needles: &[&str]| {
-        http.put(&format!("{}?{query}", item_path("t", "key")), None, b"bad").expect_error(400, "bad_input", needles)
-    };
-    put("w=4", &["4", "3"]);
-    put("w=0", &["w = 0", "at least 1"]);
-    put("w=99", &["1 to N"]);
-    put("r=2", &["unknown query parameter", "w, quorum and timeout_ms"]);
-    for id in ["", "12", "xyz", &"0".repeat(33), "0x00000000000000000000000000000001"] {
-        let response = http.request("PUT", &item_path("t", "key"), &[("quorate-write-id", id)], b"bad");
-        response.expect_error(400, "bad_input", &["Quorate-Write-Id", "32"]);
-    }
-    http.request("OPTIONS", &item_path("t", "key"), &[], &[]).expect_error(405, "no_such_method", &[]);
-    http.get("/v2/kv/t/key").expect_error(404, "no_such_path", &["/v1/kv/{table}/{key}"]);
+    http.get("/v1/kv/t/key?r=4").expect_error(400, "bad_input", &["4", "3"]);
+    http.put("/v1/kv/t/key?w=4", None, b"bad").expect_error(400, "bad_input", &["4", "3"]);
     assert_unchanged(&cluster);
 }
 
@@ -104,14 +43,6 @@ fn requests_over_size_or_sibling_limits_return_413() {
     let target = item_path("t", "key");
     let response = http.put(&target, None, &vec![1; limit + 1]);
     response.expect_error(413, "too_large", &["1048576"]);
-    let (key, sort) = ("k".repeat(1025), "s".repeat(1025));
-    http.put(&item_path("t", &key), None, b"1").expect_error(413, "too_large", &["1025", "1024"]);
-    http.put(&format!("{}/{sort}", item_path("t", "key")), None, b"1").expect_error(
-        413,
-        "too_large",
-        &["1025", "1024"],
-    );
-    http.put(&item_path(&"t".repeat(65), "key"), None, b"1").expect_error(413, "too_large", &["65", "64"]);
     // A key and a value of exactly the maximum size are accepted.
     let (key, value) = ("k".repeat(1024), vec![7; limit]);
     http.put(&item_path("t", &key), None, &value).expect(200);
@@ -163,33 +94,5 @@ fn malformed_forged_and_foreign_contexts_are_rejected() {
     let elsewhere = TestCluster::start(ClusterOptions::SMALL);
     let context = elsewhere.http(0).put(&item_path("t", "key"), None, b"1").expect(200).context();
     http.put(&item_path("t", "key"), Some(&context), b"bad").expect_error(400, "bad_input", &["forged or corrupt"]);
-    assert_unchanged(&cluster);
-}
-
-/// Sends `bytes` on a new TCP connection and reads the response until the server closes the connection.
-fn send_raw(http: &HttpClient, bytes: &str) -> String {
-    use std::io::{Read as _, Write as _};
-    let mut stream = std::net::TcpStream::connect(http.address).expect("failed to connect to the node");
-    stream.set_read_timeout(Some(crate::DEADLINE)).expect("failed to set the read timeout");
-    stream.write_all(bytes.as_bytes()).expect("failed to send the request");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).expect("failed to read the response as UTF-8");
-    response
-}
-
-#[test]
-#[ignore = "system"]
-fn malformed_http_closes_only_its_connection() {
-    let (mut cluster, http, _) = cluster_with_an_item();
-    for bytes in [
-        "\0\x01\x02\r\n\r\n".to_owned(),
-        "GET / HTTP/9.9\r\n\r\n".to_owned(),
-        "GET /v1/kv/t/key HTTP/1.1\r\nConnection: close\r\n\r\n".to_owned(),
-        format!("GET /{} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n", "a".repeat(150_000)),
-    ] {
-        let response = send_raw(&http, &bytes);
-        assert!(response.starts_with("HTTP/1.1 4"), "{response:?}");
-    }
-    cluster.assert_running(&[0]);
     assert_unchanged(&cluster);
 }

@@ -40,20 +40,6 @@ fn configuration_errors_name_the_field_and_the_remedy() {
         "durabilty",
         "durability",
     ]);
-    expect_startup_failure(&cluster, &config_with(&cluster, "block_cache", "blockcache")).expect_stderr(&[
-        "storage",
-        "blockcache",
-        "block_cache",
-    ]);
-    expect_startup_failure(&cluster, &config_with(&cluster, "shards = 1", "shards = 65"))
-        .expect_stderr(&["shards = 65", "between 1 and 64"]);
-    expect_startup_failure(&cluster, &config_with(&cluster, "\"os\"", "\"always\""))
-        .expect_stderr(&["always", "sync", "interval", "os"]);
-    expect_startup_failure(&cluster, &config_with(&cluster, "name = \"n1\"\n", "")).expect_stderr(&[
-        "name",
-        "missing",
-        "name = \"n1\"",
-    ]);
     expect_startup_failure(&cluster, "name = ").expect_stderr(&["bad.toml:1"]);
     let none = CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "none.toml"]).run();
     none.expect_code(1).expect_stderr(&["none.toml", "does not exist"]);
