@@ -5,27 +5,28 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_protocol::access::{AccessLevel, AccessPolicy};
-use quorate_protocol::register::{Change, Condition, ReceiptKey};
+use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{
-    Address, CHUNKS_TABLE, Consistency, Expiry, Hlc, NodeId, OBJECTS_TABLE, PartitionId, WallTime, WriteId,
+    Address, CHUNKS_TABLE, Consistency, Hlc, NodeId, OBJECTS_TABLE, PartitionId, WallTime, WriteId,
 };
-use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     Body, ChangesRequest, Failure, FailureCode, Frame, GetRequest, InspectRequest, JoinRequest, Kind, LayoutChange,
     LogStart, PutRequest, RangeRequest, ScanReply, ScanRequest, TableAdminCheck, TableChange, UpdateRequest,
-    UsageRequest, WriteMode, WritePurpose, decode_control, encode_control,
+    UsageRequest, WriteMode, decode_control, encode_control,
 };
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
 use crate::access_web::{http_client, s3_client};
+use crate::formats::call;
 use crate::rebalance::change;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::{CliCommand, CommandOutput, shell};
+use crate::support::command::{CommandOutput, shell};
 use crate::support::process::PROGRAM;
-use crate::support::raw_frames::{RawConnection, frame, hello_for};
+use crate::support::raw_frames::{RawConnection, failure_of, frame, hello_for, put_request};
+use crate::support::workload::address;
 use crate::{DEADLINE, wait_for};
 
 pub(crate) const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
@@ -36,7 +37,7 @@ const TIMEOUT: &str = "--timeout 2s";
 
 /// Issues a certificate and writes a profile for the principal `carol`, which has no grants.
 pub(crate) fn add_carol(cluster: &TestCluster) {
-    CliCommand::new().current_dir(&cluster.path("")).args(["cert", "client", "carol"]).run().expect_code(0);
+    cluster.without_profile().args(["cert", "client", "carol"]).run().expect_code(0);
     cluster.write_profile("carol.toml", "carol");
 }
 
@@ -50,33 +51,13 @@ pub(crate) fn as_carol(cluster: &TestCluster, line: &str) -> CommandOutput {
     cluster.command("carol.toml").args(line.split(' ')).run()
 }
 
-/// Runs a command that must succeed as `app`, which has full access.
-fn as_app(cluster: &TestCluster, line: &str) -> String {
-    cluster.quorate().args(line.split(' ')).run().expect_code(0).text()
-}
-
-fn address(table: &'static str) -> Address {
-    Address::new(table.into(), "key".into(), Bytes::new()).expect("the address is valid")
-}
-
 fn get(table: &'static str) -> Frame {
-    frame(Kind::Get, 1, GetRequest { address: address(table), consistency: Consistency::sloppy(1) }.to_body())
+    frame(Kind::Get, 1, GetRequest { address: address(table, "key"), consistency: Consistency::sloppy(1) }.to_body())
 }
 
-fn put(table: &'static str, preserved_time: Option<Hlc>) -> Frame {
-    let (address, write_id, value) = (address(table), WriteId::new(1), Bytes::from("forged"));
-    let request = PutRequest {
-        checksum: checksum(&address, write_id, false, &value),
-        address,
-        write_id,
-        mode: WriteMode::Replace,
-        consistency: Consistency::sloppy(0),
-        token: Bytes::new(),
-        value,
-        expires_at: Expiry::NEVER,
-        preserved_time,
-    };
-    frame(Kind::Put, 1, request.to_body())
+fn put(table: &str, preserved_time: Option<Hlc>) -> Frame {
+    let put = put_request(address(table, "key"), WriteId::new(1), "forged".into(), Consistency::sloppy(0));
+    frame(Kind::Put, 1, PutRequest { mode: WriteMode::Replace, preserved_time, ..put }.to_body())
 }
 
 pub(crate) fn scan(partition: PartitionId, table: &str, after: Bytes, use_quorum: bool) -> Frame {
@@ -95,17 +76,12 @@ impl Connection {
     }
 
     pub(crate) fn to_shard(cluster: &TestCluster, identity: &str, node: usize) -> Self {
-        let control = cluster.address(node);
-        Self::open(cluster, identity, (control.ip(), control.port() + 1).into())
+        Self::open(cluster, identity, cluster.shard_address(node))
     }
 
     pub(crate) fn call(&mut self, request: &Frame) -> Result<Bytes, Failure> {
-        self.1.block_on(self.0.send(request));
-        let reply = self.1.block_on(self.0.next()).expect("the node replies");
-        match reply.kind() {
-            Some(Kind::Error) => Err(decode_control(&reply.body, "error").expect("the error is well-formed")),
-            _ => Ok(reply.body),
-        }
+        let reply = self.1.block_on(self.0.call(request)).expect("the node replies");
+        failure_of(&reply).map_or(Ok(reply.body), Err)
     }
 
     /// Asserts that a request is denied for good, and returns the message.
@@ -133,14 +109,14 @@ const OPEN_KINDS: [Kind; 8] =
 fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
     Some(match kind {
         Kind::Get => (get("payroll").body, AccessLevel::Read),
-        Kind::Range => (RangeRequest::from(address("payroll")).to_body(), AccessLevel::Read),
-        Kind::Inspect => (InspectRequest { address: address("payroll") }.to_body(), AccessLevel::Read),
+        Kind::Range => (RangeRequest::from(address("payroll", "key")).to_body(), AccessLevel::Read),
+        Kind::Inspect => (InspectRequest { address: address("payroll", "key") }.to_body(), AccessLevel::Read),
         Kind::Scan | Kind::EmptyPartitions => {
             (scan(PartitionId::new(0), "payroll", Bytes::new(), false).body, AccessLevel::Read)
         }
         Kind::Changes => {
             let request = ChangesRequest {
-                table: address("payroll").table().clone(),
+                table: address("payroll", "key").table().clone(),
                 prefix: Bytes::new(),
                 node: NodeId::new(1),
                 shard: 0,
@@ -153,22 +129,8 @@ fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
         Kind::Put => (put("payroll", None).body, AccessLevel::Write),
         Kind::Update => {
             // The reply to a failed condition contains the current value.
-            let (address, condition, change) = (address("payroll.cas"), Condition::Absent, Change::Delete);
-            (
-                UpdateRequest {
-                    guessed_checksum: None,
-                    address,
-                    write_id: WriteId::new(1),
-                    checksum: 0,
-                    condition,
-                    change,
-                    revision_floor: None,
-                    receipt_key: ReceiptKey::WriteId,
-                    purpose: WritePurpose::Store,
-                }
-                .to_body(),
-                AccessLevel::Write,
-            )
+            let item = address("payroll.cas", "key");
+            (UpdateRequest::new(item, WriteId::new(1), Condition::Absent, Change::Delete).to_body(), AccessLevel::Write)
         }
         Kind::ChangeTable => (
             encode_control(&TableChange { name: "payroll".to_owned(), expected: None, settings: None }),
@@ -227,7 +189,7 @@ fn new_cluster_denies_until_the_printed_command_is_run() {
     let denial = "app has no write access to table default; an administrator can run: quorate access grant app write \
         table:default";
     for _ in 0..3 {
-        cluster.quorate().args(["put", "k", "v"]).run().expect_code(DENIED).expect_stderr(&[denial]);
+        cluster.as_app("put k v").expect_code(DENIED).expect_stderr(&[denial]);
     }
     wait_for("the denials are counted", || match cluster.http(0).metric("quorate_access_denied_total") {
         3.0.. => Ok(()),
@@ -237,7 +199,7 @@ fn new_cluster_denies_until_the_printed_command_is_run() {
     assert!(cluster.nodes[0].log().matches("denied requests").count() < 3, "the summary of denials is rate-limited");
     let arguments = report.lines().find_map(|line| line.strip_prefix("  quorate ")).expect("a command is printed");
     shell(&format!("{PROGRAM} {arguments}"), &cluster.path("")).expect_code(0);
-    as_app(&cluster, "put k v");
+    cluster.as_app("put k v").expect_code(0);
 }
 
 #[test]
@@ -298,7 +260,7 @@ fn no_reply_leaks_key_names() {
         "put hidden v",
         "put key v --table own",
     ] {
-        as_app(&cluster, line);
+        cluster.as_app(line).expect_code(0);
     }
     cluster.put_object("hidden/hidden", b"hidden").unwrap();
     assert_eq!(denials(), without_data);
@@ -317,7 +279,7 @@ fn no_reply_leaks_key_names() {
         assert!(!["payroll", "hidden", "default", "quorate."].iter().any(|name| text.contains(name)), "{text}");
     }
     assert_eq!(as_carol(&cluster, "table list --json").expect_code(0).json()["tables"]["own"]["items"], 1);
-    assert!(as_app(&cluster, "table list").contains("payroll.cas"));
+    assert!(cluster.as_app("table list").expect_code(0).text().contains("payroll.cas"));
 }
 
 #[test]
@@ -356,7 +318,7 @@ fn admin_grant_covers_settings_and_drop_of_its_table_only() {
         as_carol(&cluster, &line.replace("TABLE", "own")).expect_code(0);
         as_carol(&cluster, &line.replace("TABLE", "shared")).expect_code(DENIED).expect_stderr(&["admin table:shared"]);
     }
-    assert!(as_app(&cluster, "get key --table shared").contains("kept"));
+    assert!(cluster.as_app("get key --table shared").expect_code(0).text().contains("kept"));
     as_carol(&cluster, "access grant carol admin table:* --admin carol").expect_code(DENIED);
 }
 
@@ -558,9 +520,9 @@ fn removed_member_loses_its_shard_connections() {
     let mut connection = Connection::to_shard(&cluster, "n4", 0);
     connection.call(&get("payroll")).expect("a member needs no grant");
     let command = format!("cluster change --remove n4 --dead --admin ops {TIMEOUT}");
-    let plan = as_app(&cluster, &command);
+    let plan = cluster.as_app(&command).expect_code(0).text();
     let layout = plan.split_whitespace().skip_while(|word| *word != "--commit").nth(1).expect("the plan has an ID");
-    as_app(&cluster, &format!("{command} --commit {layout}"));
+    cluster.as_app(&format!("{command} --commit {layout}")).expect_code(0);
     let reason = connection.1.block_on(connection.0.closed());
     assert!(reason.contains("no longer a member"), "{reason}");
 }
@@ -573,8 +535,11 @@ fn member_that_left_cannot_keep_a_connection_open() {
     let connection = runtime.block_on(async {
         let app = cluster.credentials("app");
         let mut n4 = RawConnection::dial(&app, cluster.address(3)).await.unwrap();
-        n4.send(&frame(Kind::Hello, 0, encode_control(&hello_for(&app)))).await;
-        let hello = decode_control(&n4.next().await.unwrap().body, "hello").unwrap();
+        let hello = decode_control(
+            &n4.call(&frame(Kind::Hello, 0, encode_control(&hello_for(&app)))).await.unwrap().body,
+            "hello",
+        )
+        .unwrap();
         RawConnection::connect_with_hello(&cluster.credentials("n4"), cluster.address(0), &hello).await.unwrap()
     });
     change(&cluster, &["--remove", "n4"]);
@@ -596,9 +561,7 @@ fn removed_node_at_a_seed_address_cannot_add_grants() {
     cluster.nodes[2].set_env("QUORATE_SEEDS", seeds);
     cluster.start_node(2);
     cluster.nodes[2].wait_for_log("rejoined the cluster");
-    let policy = runtime().block_on(async {
-        AdminClient::connect(&cluster.credentials("ops"), cluster.address(2), DEADLINE).await?.access_policy().await
-    });
+    let policy = call(&cluster, 2, async |admin| admin.access_policy().await);
     assert!(policy.unwrap().grants().all(|(principal, ..)| principal.as_str() == "app"));
 }
 
@@ -608,10 +571,8 @@ fn join_and_layout_change_cannot_carry_grants() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.kill_and_wipe(2);
     cluster.start_node(2);
-    let (spec, metadata) = runtime().block_on(async {
-        let admin = AdminClient::connect(&cluster.credentials("ops"), cluster.address(0), DEADLINE).await.unwrap();
-        (admin.state().await.unwrap().spec.unwrap(), admin.metadata().await.unwrap())
-    });
+    let spec = call(&cluster, 0, async |admin| admin.state().await).unwrap().spec.unwrap();
+    let metadata = call(&cluster, 0, async |admin| admin.metadata().await).unwrap();
     let forged = metadata.with_access(AccessPolicy::full_access(&"eve".parse().unwrap()));
     let change = encode_control(&LayoutChange { expected: spec.layout, metadata: forged.to_record() });
     let join = encode_control(&JoinRequest { spec, metadata: forged.to_record() });
@@ -634,7 +595,7 @@ fn denied_write_to_a_linearizable_item_has_a_known_outcome() {
     let cluster = start(ONE_NODE);
     let error = runtime().block_on(async {
         let client = Client::connect(ClientOptions::new(cluster.addresses(), cluster.credentials("carol"))).await?;
-        client.put(address("locks.cas"), "v").if_absent().send().await
+        client.put(address("locks.cas", "key"), "v").if_absent().send().await
     });
     assert!(error.as_ref().is_err_and(quorate_client::ClientError::is_access_denied), "{error:?}");
     as_carol(&cluster, "lock job --table locks.cas -- true").expect_code(DENIED);

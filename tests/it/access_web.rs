@@ -1,6 +1,5 @@
 //! Access control on the HTTP and S3 APIs.
 
-use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -9,7 +8,7 @@ use serde_json::{Value as Json, json};
 
 use crate::access::ONE_NODE;
 use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::{CliCommand, CommandOutput, shell};
+use crate::support::command::{CommandOutput, shell};
 use crate::support::http::{HttpClient, HttpResponse};
 use crate::support::s3::S3Client;
 use crate::wait_for;
@@ -43,10 +42,9 @@ pub(crate) fn start_cluster() -> TestCluster {
 pub(crate) fn start_cluster_with(options: ClusterOptions) -> TestCluster {
     let mut cluster = TestCluster::prepare(options);
     let reissue = "cert --dir certs node n1 --host 127.0.0.1 --host kv.example.org --force".split(' ');
-    CliCommand::new().current_dir(&cluster.path("")).args(reissue).run().expect_code(0);
-    let (tls, s3) = (tls_address(&cluster), cluster.s3_address(0));
-    let sections = format!("[http.data]\nlisten = \"{tls}\"\n[s3]\nlisten = \"{s3}\"\ntls = \"off\"\n");
-    fs::write(cluster.path("n1.toml"), cluster.config(0) + &sections).expect("failed to write the config");
+    cluster.without_profile().args(reissue).run().expect_code(0);
+    let tls = format!("[http.data]\nlisten = \"{}\"\n", tls_address(&cluster));
+    cluster.write_config(0, cluster.config(0) + &tls + &cluster.s3_section(0));
     cluster.launch();
     cluster
 }

@@ -6,7 +6,7 @@ use std::fs;
 use std::net::UdpSocket;
 use std::path::Path;
 
-use quorate_client::{Address, Client, ClientOptions, HostPort};
+use quorate_client::{Client, ClientOptions, HostPort};
 use quorate_protocol::types::Strictness;
 use tokio::runtime::Runtime;
 
@@ -14,6 +14,7 @@ use crate::readiness::wait_for_readyz;
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::command::{CommandOutput, shell, shell_with_timeout};
 use crate::support::process::Signal;
+use crate::support::workload::address;
 use crate::{DEADLINE, wait_for};
 
 /// The environment variable that is set inside the namespaces.
@@ -60,7 +61,7 @@ impl Network {
     /// Starts a second process with the certificate of n3, on the data directory of n4.
     fn start_second_n3(&mut self, ip: &str) {
         let config = self.cluster.config(3).replace("certs/n4", "certs/n3");
-        fs::write(self.cluster.path("n4.toml"), config).expect("failed to write the configuration");
+        self.cluster.write_config(3, config);
         self.start(3, ip, ip);
     }
 
@@ -84,7 +85,7 @@ impl Network {
     fn run(&self, host: &str, command: &str) -> CommandOutput {
         let files = "certificate = 'certs/ops.crt'\nkey = 'certs/ops.key'\nca = 'certs/ca.crt'";
         let profile = format!("nodes = ['{host}:7400']\n{files}\n");
-        fs::write(self.cluster.path("ops.toml"), profile).expect("failed to write the profile");
+        self.cluster.write("ops.toml", profile);
         self.cluster.command("ops.toml").args(command.split(' ')).run()
     }
 
@@ -116,7 +117,7 @@ impl Network {
     /// Waits until the three members are connected to each other, and all of them store a write of `client`.
     fn wait_writable(&self, client: &Client) {
         self.cluster.wait_connected(&[0, 1, 2]);
-        let item = Address::new("t".into(), "k".into(), "".into()).expect("the item address is valid");
+        let item = address("t", "k");
         wait_for("a write to all replicas", || {
             self.runtime.block_on(client.put(item.clone(), "v").send()).map_err(|error| error.to_string())
         });
@@ -209,8 +210,7 @@ fn restored_node_takes_back_its_address_and_clients_follow() {
     let client = net.client(IPS[0]);
     for (disk_change, ip) in [("cp -a n3 backup", NEW_IPS[2]), ("rm -r n3; mv backup n3", IPS[2])] {
         // The client connects only to the nodes that it needs, and an inspection needs all of them.
-        let item = Address::new("t".into(), "k".into(), "".into()).unwrap();
-        drop(net.runtime.block_on(client.inspect(&item, None)));
+        drop(net.runtime.block_on(client.inspect(&address("t", "k"), None)));
         net.stop(2);
         shell(disk_change, &net.cluster.path("")).expect_code(0);
         net.start(2, ip, ip);

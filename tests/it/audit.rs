@@ -14,19 +14,9 @@ use serde_json::Value as Json;
 use crate::access_web::{s3_client, start_cluster};
 use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::CommandOutput;
 use crate::{DEADLINE, wait_for};
 
 const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
-
-fn admin(cluster: &TestCluster, line: &str) -> CommandOutput {
-    cluster.write_profile("admin.toml", "ops");
-    cluster.command("admin.toml").args(line.split(' ')).run()
-}
-
-fn app(cluster: &TestCluster, line: &str) -> CommandOutput {
-    cluster.quorate().args(line.split(' ')).run()
-}
 
 /// Returns whether `line` has the parts of `pattern`, which are separated by `..`.
 fn has_parts(line: &str, pattern: &str) -> bool {
@@ -36,7 +26,7 @@ fn has_parts(line: &str, pattern: &str) -> bool {
 /// Waits until the output of `quorate audit` ends with one line per pattern, and returns all of it.
 pub(crate) fn wait_for_last_lines(cluster: &TestCluster, patterns: &[&str]) -> String {
     wait_for(&format!("the audit log ends with {patterns:#?}"), || {
-        let output = admin(cluster, "audit");
+        let output = cluster.as_admin("audit");
         let text = output.text();
         let found = text.lines().rev().zip(patterns.iter().rev()).filter(|(line, pattern)| has_parts(line, pattern));
         if found.count() == patterns.len() { Ok(text) } else { Err(output.to_string()) }
@@ -53,7 +43,7 @@ fn logged(cluster: &TestCluster, node: usize) -> Vec<Json> {
 #[test]
 fn each_command_is_listed_once_in_order_and_without_secrets() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let run = |line: &str| admin(&cluster, line).expect_code(0);
+    let run = |line: &str| cluster.as_admin(line).expect_code(0);
     let (token, key) = (run("access token add shop --json").json(), run("access key add shop --json").json());
     let [token_id, token, key_id, secret] =
         [&token["id"], &token["token"], &key["access_key"], &key["secret_key"]].map(|text| text.as_str().unwrap());
@@ -66,7 +56,7 @@ fn each_command_is_listed_once_in_order_and_without_secrets() {
     run(&format!("cluster rotate-tokens {} --admin ops", cluster.address(0)));
     run("cluster pause");
     for line in ["put k v --table t", "table drop t --yes"] {
-        app(&cluster, line).expect_code(0);
+        cluster.as_app(line).expect_code(0);
     }
     for content in [b"old", b"new"] {
         cluster.put_object("photos/a", content).unwrap();
@@ -104,7 +94,7 @@ fn each_command_is_listed_once_in_order_and_without_secrets() {
     assert!(lines.len() == 4 && lines[0]["role"] == "client", "{json}");
     assert_eq!(run(&format!("audit --since {}", lines[2]["timestamp"].as_str().unwrap())).text().lines().count(), 2);
     assert_eq!([run("audit --since 7d").text(), run("audit --since 0s").text()], [text, String::new()]);
-    admin(&cluster, "audit --since yesterday").expect_code(2);
+    cluster.as_admin("audit --since yesterday").expect_code(2);
 }
 
 #[test]
@@ -134,9 +124,9 @@ fn bucket_changes_over_s3_are_recorded_with_their_outcome() {
 fn entries_expire_stay_out_of_listings_and_cannot_be_changed() {
     let cluster = TestCluster::start(ONE_NODE);
     let before = wait_for_last_lines(&cluster, &["access.token.add"]);
-    assert_eq!(admin(&cluster, "export").expect_code(0).item_lines(), [""; 0]);
-    assert_eq!(admin(&cluster, "table list").expect_code(0).text(), "");
-    let exported = admin(&cluster, "export --table quorate.audit").expect_code(0).item_lines();
+    assert_eq!(cluster.as_admin("export").expect_code(0).item_lines(), [""; 0]);
+    assert_eq!(cluster.as_admin("table list").expect_code(0).text(), "");
+    let exported = cluster.as_admin("export --table quorate.audit").expect_code(0).item_lines();
     let item: Json = serde_json::from_str(&exported[0]).unwrap();
     let time = |field: &str| humantime::parse_rfc3339(item[field].as_str().unwrap()).unwrap();
     assert_eq!((time("expires_at").duration_since(time("written_at")).unwrap().as_secs() + 60) / 86_400, 400);
@@ -208,7 +198,7 @@ fn policy_session_applies_and_audits_thousands_of_grants() {
         client.status("n1").await.unwrap();
     });
     runtime.block_on(task).unwrap();
-    wait_for("the audit table lists every grant", || match admin(&cluster, "audit").text().matches(" eve").count() {
+    wait_for("the audit table lists every grant", || match cluster.as_admin("audit").text().matches(" eve").count() {
         9_999 => Ok(()),
         count => Err(format!("{count} grants")),
     });
@@ -220,14 +210,14 @@ fn policy_session_applies_and_audits_thousands_of_grants() {
 fn actions_without_a_quorum_are_recorded_and_survive_a_restart() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     (1..3).for_each(|node| cluster.nodes[node].kill());
-    admin(&cluster, "compact n1").expect_code(0);
+    cluster.as_admin("compact n1").expect_code(0);
     cluster.nodes[0].wait_for_log("node.compact");
     assert_eq!(logged(&cluster, 0).pop().unwrap()["action"], "node.compact");
-    fs::write(cluster.path("n1.toml"), cluster.config(0) + "[log]\nlevel = \"error\"\n").unwrap();
+    cluster.write_config(0, cluster.config(0) + "[log]\nlevel = \"error\"\n");
     cluster.nodes[0].signal(Signal::HUP);
     cluster.nodes[0].wait_for_log("config.reload");
     // The first signal may still be reloading the certificate, so the file must be valid at all times.
-    fs::write(cluster.path("renewed.crt"), fs::read_to_string(cluster.path("certs/n1.crt")).unwrap() + "\n").unwrap();
+    cluster.write("renewed.crt", fs::read_to_string(cluster.path("certs/n1.crt")).unwrap() + "\n");
     fs::rename(cluster.path("renewed.crt"), cluster.path("certs/n1.crt")).unwrap();
     cluster.nodes[0].signal(Signal::HUP);
     cluster.nodes[0].wait_for_log("certificates.reload");

@@ -60,8 +60,10 @@ pub(crate) async fn delete_chunks(site: &Site, chunks: Vec<Address>) {
     let quorum = QuorumOptions { r: 0, w: 0, strictness: Strictness::Strict };
     for write in chunks.into_iter().zip((1..).map(WriteId::new)) {
         let request = quorum.put(write, WriteMode::DeleteCurrent, ("".into(), Expiry::NEVER), "".into());
-        connection.send(&frame(Kind::Put, 1, request.to_body())).await;
-        assert_eq!(connection.next().await.map(|reply| reply.kind()), Ok(Some(Kind::PutReply)));
+        assert_eq!(
+            connection.call(&frame(Kind::Put, 1, request.to_body())).await.map(|reply| reply.kind()),
+            Ok(Some(Kind::PutReply))
+        );
     }
 }
 

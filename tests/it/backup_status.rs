@@ -39,8 +39,7 @@ pub(crate) fn record_with(
 }
 
 fn admin(cluster: &TestCluster, line: &str) -> String {
-    cluster.write_profile("admin.toml", "ops");
-    cluster.command("admin.toml").args(line.split(' ')).run().expect_code(0).text()
+    cluster.as_admin(line).expect_code(0).text()
 }
 
 fn wait_for_output(cluster: &TestCluster, line: &str, needle: &str) {

@@ -9,7 +9,6 @@ use quorate_protocol::wire::{Body as _, FailureCode, Frame, Kind, UpdateRequest}
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use crate::DEADLINE;
-use crate::overload::shard_address;
 use crate::support::backup::{Repository, Site, assert_counts};
 use crate::support::cluster::runtime;
 use crate::support::raw_frames::{RawConnection, frame};
@@ -33,10 +32,9 @@ async fn write_as_node(site: &Site, update: Frame) {
     let n2 = AdminClient::connect(&cluster.credentials("ops"), cluster.address(1), DEADLINE).await.expect("n2 is up");
     let hello = n2.hello().clone();
     let connected =
-        RawConnection::connect_with_hello(&cluster.credentials("n2"), shard_address(cluster, 0), &hello).await;
+        RawConnection::connect_with_hello(&cluster.credentials("n2"), cluster.shard_address(0), &hello).await;
     let mut connection = connected.expect("n1 accepts n2");
-    connection.send(&update).await;
-    let reply = connection.next().await.expect("n1 replies");
+    let reply = connection.call(&update).await.expect("n1 replies");
     assert_eq!(reply.kind(), Some(Kind::UpdateReply), "{reply:?}");
 }
 
@@ -69,7 +67,7 @@ fn clients_cannot_write_an_item_that_would_fail_backups() {
     runtime().block_on(async {
         for identity in ["app", "ops"] {
             let credentials = site.cluster.credentials(identity);
-            let mut connection = RawConnection::connect(&credentials, shard_address(&site.cluster, 0)).await.unwrap();
+            let mut connection = RawConnection::connect(&credentials, site.cluster.shard_address(0)).await.unwrap();
             for (address, code) in unknown_items().iter().zip([FailureCode::NotAllowed, FailureCode::BadInput]) {
                 for change in [Change::put("v"), Change::add(1)] {
                     let failure = connection.expect_failure(&update(address, 1, change)).await;

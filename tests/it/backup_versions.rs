@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::chunk_files::chunk_files;
 use crate::clock_skew::set_clock;
-use crate::corruption::{open_database, stop};
+use crate::corruption::open_database;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::shell;
@@ -377,7 +377,7 @@ fn corrupt_and_repair_versions(loses_row: bool) {
     let unsaved = docs.put("a", &random_bytes(1, 1 << 20));
     docs.fill("a: 2 1");
     drop(docs);
-    stop(&mut site.cluster, 0);
+    site.cluster.nodes[0].stop_cleanly();
     for file in chunk_files(&site.cluster.path("n1/chunks")) {
         fs::write(file, vec![0; 1 << 20]).unwrap();
     }

@@ -9,7 +9,7 @@ use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
 use quorate_protocol::types::limits::{
     CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, DATA_FRAME_BYTES_MAX, FRAME_BYTES_MAX,
 };
-use quorate_protocol::types::{Address, ClusterId, Consistency};
+use quorate_protocol::types::{ClusterId, Consistency};
 use quorate_protocol::wire::{
     Body, FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, PROTOCOL_VERSION, encode_control,
 };
@@ -18,6 +18,7 @@ use crate::findings::{REJECTED_PEER, wait_for_agreement};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, make_certificates, runtime};
 use crate::support::http::item_path;
 use crate::support::raw_frames::{RawConnection, frame, hello_for};
+use crate::support::workload::address;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -44,12 +45,6 @@ impl TargetCluster {
         Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).expect("a new certificate is valid")
     }
 
-    /// Returns the control address and the shard address of the first node.
-    fn ports(&self) -> [std::net::SocketAddr; 2] {
-        let control = self.cluster.ports.control(0);
-        [control, (control.ip(), control.port() + 1).into()]
-    }
-
     /// Asserts that all nodes are running, that none has panicked and that the test items are unchanged.
     fn assert_healthy(&mut self) {
         self.cluster.assert_running(&[0, 1, 2]);
@@ -65,12 +60,8 @@ impl TargetCluster {
     }
 }
 
-fn get_request(key: &'static str) -> Bytes {
-    let address = Address::new("kept".into(), key.into(), "".into()).expect("the address is valid");
-    let request = GetRequest { address, consistency: Consistency::sloppy(0) };
-    let mut body = Vec::new();
-    request.encode(&mut body);
-    body.into()
+fn get_request(key: &str) -> Bytes {
+    GetRequest { address: address("kept", key), consistency: Consistency::sloppy(0) }.to_body()
 }
 
 /// Connects with `hello`, waits for the connection to fail or close, and returns the reason.
@@ -110,7 +101,7 @@ fn rejected_nodes_are_findings_unless_they_wait_to_be_added() {
         for (credentials, hello, _) in &attempts {
             runtime.block_on(rejection_reason(credentials, cluster.address(0), hello));
         }
-        let status = cluster.quorate().arg("status").run().text();
+        let status = cluster.as_app("status").text();
         let is_complete = attempts.iter().all(|(_, _, expected)| status.contains(expected));
         if is_complete { Ok(()) } else { Err(status) }
     });
@@ -149,7 +140,7 @@ fn invalid_certificates_and_hellos_are_rejected_with_a_reason() {
     let as_n2 = Hello { node: hello_for(&duplicate).node, ..hello_for(&app) };
     let elsewhere = Hello { cluster: Some(ClusterId::new(1)), ..hello_for(&app) };
     let newer = Hello { version_min: 200, version_max: 201, ..hello_for(&app) };
-    for address in target.ports() {
+    for address in target.cluster.quic_ports(0) {
         let reject_reason =
             |identity: &Credentials, hello: &Hello| runtime.block_on(rejection_reason(identity, address, hello));
         assert_contains(&reject_reason(&expired, &hello_for(&expired)), &["expired"]);
@@ -177,7 +168,7 @@ fn invalid_certificates_and_hellos_are_rejected_with_a_reason() {
 #[test]
 fn node_only_requests_from_a_client_are_rejected() {
     let mut target = TargetCluster::new();
-    let [control, shard] = target.ports();
+    let [control, shard] = target.cluster.quic_ports(0);
     runtime().block_on(async {
         for role in [Role::client("app").expect("the name is valid"), Role::admin("ops").expect("the name is valid")] {
             let credentials = target.issue(role.clone());
@@ -191,8 +182,7 @@ fn node_only_requests_from_a_client_are_rejected() {
             let failure = conn.expect_failure(&frame(Kind::MergeReply, 8, Bytes::new())).await;
             assert_eq!(failure.code, FailureCode::NotAllowed, "{failure}");
             // The session is still usable.
-            conn.send(&frame(Kind::Get, 9, get_request("0"))).await;
-            let response = conn.next().await.expect("the node replies");
+            let response = conn.call(&frame(Kind::Get, 9, get_request("0"))).await.expect("the node replies");
             assert_eq!(response.kind(), Some(Kind::GetReply), "{response:?}");
             assert_eq!(GetReply::decode(response.body).expect("invalid get reply").versions.len(), 1);
             let mut conn =
@@ -282,7 +272,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
 fn malformed_frames_from_a_client_close_only_its_session() {
     let mut target = TargetCluster::new();
     let app = target.cluster.credentials("app");
-    let [control, shard] = target.ports();
+    let [control, shard] = target.cluster.quic_ports(0);
     runtime().block_on(async {
         send_malformed_frames(&app, shard, CLIENT_FRAME_BYTES_MAX).await;
         send_malformed_frames(&app, control, CONTROL_FRAME_BYTES_MAX).await;
@@ -298,7 +288,7 @@ fn malformed_frames_from_a_member_close_only_its_session() {
     // Stop n3 and impersonate it with its certificate.
     target.cluster.nodes[2].terminate();
     let member = target.cluster.credentials("n3");
-    let [control, shard] = target.ports();
+    let [control, shard] = target.cluster.quic_ports(0);
     let runtime = runtime();
     crate::wait_for("n1 accepts a new process with the certificate of n3", || {
         runtime.block_on(async {
@@ -313,8 +303,7 @@ fn malformed_frames_from_a_member_close_only_its_session() {
         for body in [&b""[..], b"\x04kept\0\x010\0\0", &[0; 64], &[0xff; 4096]] {
             for kind in [Kind::Merge, Kind::Read] {
                 let request: Frame = frame(kind, 3, body);
-                conn.send(&request).await;
-                let response = conn.next().await.expect("the node replies");
+                let response = conn.call(&request).await.expect("the node replies");
                 // The request has no valid replica configuration ID, so the node may reply with its configuration.
                 let is_rejected = matches!(response.kind(), Some(Kind::Error | Kind::ReplicaConfigReply));
                 let is_read = kind == Kind::Read && response.kind() == Some(Kind::ReadReply);

@@ -318,7 +318,7 @@ fn invalid_arguments_are_rejected_before_connecting() {
         .expect_stderr(&["no/such/directory"]);
     // A worker process that receives no assignment from a parent exits.
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    cluster.quorate().args(["bench", "worker"]).run().expect_code(1).expect_stderr(&["the assignment"]);
+    cluster.as_app("bench worker").expect_code(1).expect_stderr(&["the assignment"]);
 }
 
 /// Returns `quorate bench run` with these arguments, and the first node's endpoint and credentials for their `--api`.

@@ -61,8 +61,7 @@ fn all_apis_agree_on_revisions_and_outcomes() {
 #[ignore = "system"]
 fn table_is_listed_exported_dropped_and_restored() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    cluster.write_profile("admin.toml", "ops");
-    let admin = |line: &str| cluster.command("admin.toml").args(line.split(' ')).run().expect_code(0);
+    let admin = |line: &str| cluster.as_admin(line).expect_code(0);
     assert_eq!(admin("table create t.cas --ttl 1h").text(), "t.cas: linearizable, ttl 1h\n");
     for line in ["add k 3", "put k v --sort s", "put gone v --sort s", "delete gone --all"] {
         run(&cluster, line).expect_code(0);

@@ -352,9 +352,7 @@ fn registers_counters_and_locks_stay_correct_under_faults() {
     const MEMBERS: [usize; 3] = [0, 1, 2];
     let mut cluster = ProxiedCluster::prepare();
     cluster.set_purge_after("2s");
-    (0..3).for_each(|node| cluster.start_node(node));
-    cluster.create_with_nodes(3, &[]).expect_code(0);
-    cluster.wait_ready(&MEMBERS);
+    cluster.launch_first(3, &[]);
     let runtime = runtime();
     let clients = [0, 1, 2].map(|side| cluster.client(&runtime, side, &MEMBERS));
     let mut load = Workloads::start(&clients, &runtime);

@@ -1,25 +1,25 @@
 //! Tests of certificate expiry, renewal, revocation, CA rotation and invalid certificate files in a running cluster.
 
 use std::fs;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientOptions};
-use quorate_protocol::types::Address;
 use serde_json::Value as Json;
 
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string, runtime};
-use crate::support::command::CliCommand;
+use crate::support::command::{CliCommand, CommandOutput};
+use crate::support::flood::Flood;
 use crate::support::process::{Process, Signal};
+use crate::support::workload::address;
 use crate::wait_for;
 
 /// The lifetime of the certificates that expire during the renewal test.
 const SHORT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Runs `quorate cert` on the cluster's certificate directory and asserts that it succeeds.
-fn cert(cluster: &TestCluster, line: &str) -> crate::support::command::CommandOutput {
+fn cert(cluster: &TestCluster, line: &str) -> CommandOutput {
     let certs = path_string(&cluster.path("certs"));
     let output = CliCommand::new().args(["cert", "--dir", &certs]).args(line.split_whitespace()).run();
     output.expect_code(0)
@@ -27,56 +27,35 @@ fn cert(cluster: &TestCluster, line: &str) -> crate::support::command::CommandOu
 
 /// A background client that writes continuously and records every failure.
 struct Writer {
-    stop: Arc<AtomicBool>,
-    written: Arc<AtomicU64>,
-    thread: JoinHandle<Vec<String>>,
+    writes: Flood,
+    failures: Receiver<String>,
 }
 
 impl Writer {
     fn start(cluster: &TestCluster) -> Self {
-        let options = ClientOptions::new(cluster.addresses(), cluster.credentials("app"));
-        let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (shared, count) = (stop.clone(), written.clone());
-        let thread = thread::spawn(move || {
-            let runtime = runtime();
-            let client = runtime.block_on(Client::connect(options)).expect("failed to connect to the cluster");
-            let (mut failures, mut started) = (Vec::new(), 0_u64);
-            while !shared.load(Ordering::Relaxed) {
-                let number = count.load(Ordering::Relaxed);
-                started += 1;
-                // Use a new key for each write to stay clear of the limit of 64 siblings.
-                let key = format!("key {number} of {started}");
-                let address =
-                    Address::new("renewed".into(), key.into_bytes().into(), "".into()).expect("the address is valid");
-                match runtime.block_on(client.put(address, number.to_string()).send()) {
-                    Ok(_) => drop(count.fetch_add(1, Ordering::Relaxed)),
-                    Err(error) => failures.push(error.to_string()),
-                }
-                // This sleep only limits the write rate, since more writes would not strengthen the test.
-                thread::sleep(Duration::from_millis(25));
-            }
-            failures
+        let runtime = runtime();
+        let client = cluster.client(&runtime);
+        let (sender, failures) = mpsc::channel();
+        let mut number = 0_u64;
+        let writes = Flood::start(Duration::from_millis(25), move || {
+            // Use a new key for each write to stay clear of the limit of 64 siblings.
+            number += 1;
+            let put = client.put(address("renewed", &format!("key {number}")), "value");
+            let Err(error) = runtime.block_on(put.send()) else { return 1 };
+            drop(sender.send(error.to_string()));
+            0
         });
-        Self { stop, written, thread }
-    }
-
-    fn written(&self) -> u64 {
-        self.written.load(Ordering::Relaxed)
+        Self { writes, failures }
     }
 
     /// Waits for more than 20 further writes to succeed, so that writes have run after the test's previous step.
     fn wait_for_progress(&self) {
-        let before = self.written();
-        wait_for("more writes succeed", || {
-            let written = self.written();
-            if written > before + 20 { Ok(()) } else { Err(format!("{written} writes, {before} before")) }
-        });
+        self.writes.wait_for_count(self.writes.count() + 21);
     }
 
     fn assert_no_failures(self) {
-        self.stop.store(true, Ordering::Relaxed);
-        let failures = self.thread.join().expect("the writer thread panicked");
-        assert!(failures.is_empty(), "{} failed: {:?}", failures.len(), failures.first());
+        self.writes.stop();
+        assert_eq!(Vec::from_iter(self.failures), [""; 0]);
     }
 }
 
@@ -98,14 +77,12 @@ fn short_lived_certificates_are_renewed_under_load() {
     }
     cert(&cluster, "client forgotten --lifetime 60s");
     let issued_at = Instant::now();
-    (0..NAMES.len()).for_each(|node| cluster.start_node(node));
-    cluster.create().expect_code(0);
-    cluster.wait_all_ready();
+    cluster.launch_with(&[]);
     let runtime = runtime();
     cluster.access("grant forgotten write table:*").expect_code(0);
     let forgotten = ClientOptions::new(cluster.addresses(), cluster.credentials("forgotten"));
     let forgotten = runtime.block_on(Client::connect(forgotten)).expect("the certificate is still valid");
-    let address = Address::new("renewed".into(), "x".into(), "".into()).expect("the address is valid");
+    let address = address("renewed", "x");
     runtime.block_on(forgotten.put(address.clone(), "1").send()).expect("the certificate is still valid");
 
     let writer = Writer::start(&cluster);
@@ -156,13 +133,11 @@ fn cluster_with_crl(list: &str) -> TestCluster {
     if list != "ca.crl" {
         fs::copy(cluster.path("certs/ca.crl"), cluster.path("certs").join(list)).expect("failed to write the file");
     }
-    for (node, name) in NAMES.iter().enumerate() {
+    for node in 0..NAMES.len() {
         let config = cluster.config(node).replace("[http]\n", &format!("crl = \"certs/{list}\"\n[http]\n"));
-        fs::write(cluster.path(&format!("{name}.toml")), config).expect("failed to write the configuration");
-        cluster.start_node(node);
+        cluster.write_config(node, config);
     }
-    cluster.create().expect_code(0);
-    cluster.wait_all_ready();
+    cluster.launch_with(&[]);
     cert(&cluster, "client stolen");
     cluster.access("grant stolen write table:renewed").expect_code(0);
     cluster
@@ -172,8 +147,7 @@ fn cluster_with_crl(list: &str) -> TestCluster {
 fn client_to_revoke(cluster: &TestCluster, runtime: &tokio::runtime::Runtime) -> Client {
     let options = ClientOptions::new(cluster.addresses(), cluster.credentials("stolen"));
     let revoked_client = runtime.block_on(Client::connect(options)).expect("not revoked yet");
-    let address = Address::new("renewed".into(), "x".into(), "".into()).expect("the address is valid");
-    runtime.block_on(revoked_client.put(address, "1").send()).expect("not revoked yet");
+    runtime.block_on(revoked_client.put(address("renewed", "x"), "1").send()).expect("not revoked yet");
     revoked_client
 }
 
@@ -182,8 +156,8 @@ fn assert_disconnected(revoked_client: &Client, cluster: &TestCluster, runtime: 
     let mut number = 0;
     wait_for("the revoked client is rejected", || {
         number += 1;
-        let address = Address::new("renewed".into(), format!("x {number}").into_bytes().into(), "".into());
-        match runtime.block_on(revoked_client.put(address.expect("the address is valid"), "2").send()) {
+        let address = address("renewed", &format!("x {number}"));
+        match runtime.block_on(revoked_client.put(address, "2").send()) {
             Ok(_) => Err("the write succeeded".to_owned()),
             // Between the close of a session and the rejection of the next, the error is only a missing connection.
             Err(error) if !error.to_string().contains("revoked") => Err(error.to_string()),
@@ -217,8 +191,7 @@ fn revocation_list_appended_to_the_old_one_takes_effect() {
     let revoked_client = client_to_revoke(&cluster, &runtime);
     cert(&cluster, &format!("revoke {}", path_string(&cluster.path("certs/stolen.crt"))));
     let read = |name: &str| fs::read(cluster.path("certs").join(name)).expect("failed to read the revocation list");
-    fs::write(cluster.path("certs/all.crl"), [read("all.crl"), read("ca.crl")].concat())
-        .expect("failed to write the file");
+    cluster.write("certs/all.crl", [read("all.crl"), read("ca.crl")].concat());
     assert_disconnected(&revoked_client, &cluster, &runtime);
 }
 

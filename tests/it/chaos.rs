@@ -86,7 +86,7 @@ fn run_fault(
     let client = cluster.client(&runtime, SIDES[0], &[0, 1, 2, 3, 4]);
     assert_no_lost_or_phantom_writes(cluster, &client, &runtime, &history);
     strict.check_all_keys(&client, &runtime);
-    let purged: f64 = (0..NAMES.len()).map(|node| cluster.http(node).metric("quorate_tombstones_purged_total")).sum();
+    let purged = cluster.total("quorate_tombstones_purged_total");
     eprintln!("  {purged} tombstones purged by the running processes");
     let since = |attempt: &&WriteAttempt| attempt.started >= started;
     let is_available = check_availability(&history.attempts.iter().filter(since));
@@ -259,10 +259,7 @@ fn cut_one_way(cluster: &ProxiedCluster, time: Duration) {
 }
 
 fn restart_all(cluster: &mut ProxiedCluster) {
-    cluster.nodes.iter_mut().for_each(|node| node.signal(Signal::KILL));
-    for node in &mut cluster.nodes {
-        node.wait();
-    }
+    cluster.crash_all();
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));
 }
 

@@ -4,17 +4,16 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use futures_util::stream;
 use tempfile::TempDir;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::access_web::s3_client;
-use crate::clock_skew::set_clock;
+use crate::clock_skew::start_later;
 use crate::findings::{FAILING_CHUNK_DIR, FULL_CHUNK_DIR, wait_for_agreement};
 use crate::full_disk::SmallDisk;
 use crate::objects::MIB;
-use crate::support::backup::files_below;
+use crate::support::backup::{files_below, random_bytes};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, runtime};
 use crate::support::command::shell;
 use crate::support::http::item_path;
@@ -28,13 +27,7 @@ const BUCKET: &str = "photos";
 const DAY: i64 = 25 * 3_600;
 
 /// The contents of the objects that should exist, by name. Their sizes are multiples of the chunk size.
-type Objects = BTreeMap<String, Bytes>;
-
-/// Returns bytes that do not compress, so that each file equals its chunk.
-pub(crate) fn content(bytes: usize, seed: u64) -> Bytes {
-    let words: Vec<_> = (0..bytes / 16).map(|at| xxh3_128_with_seed(&at.to_be_bytes(), seed).to_be_bytes()).collect();
-    words.concat().into()
-}
+type Objects = BTreeMap<String, Vec<u8>>;
 
 /// Returns the chunk files in a chunk directory, which must not be changing.
 pub(crate) fn chunk_files(directory: &Path) -> Vec<PathBuf> {
@@ -91,15 +84,6 @@ fn set_chunk_dir(cluster: &mut TestCluster, node: usize, path: &Path) {
     cluster.nodes[node].set_env("QUORATE_STORAGE_CHUNK_DIR", path);
 }
 
-/// Starts all nodes with their clocks ahead by `seconds`.
-fn start_later(cluster: &mut TestCluster, seconds: i64) {
-    for node in 0..cluster.nodes.len() {
-        set_clock(cluster, node, seconds);
-        cluster.start_node(node);
-    }
-    cluster.wait_all_ready();
-}
-
 /// Asserts that a node exits, and that its last message names `directory` and has the `reason`.
 #[track_caller]
 fn assert_exits(cluster: &mut TestCluster, node: usize, directory: &Path, reason: &str) {
@@ -127,7 +111,7 @@ fn objects_and_files_match_after_crashes_and_damage() {
     for (node, directory) in directories.iter().enumerate() {
         let client = cluster.client(&runtime);
         let name = format!("object-{node}");
-        let object = content(8 * MIB, node as u64);
+        let object = random_bytes(node as u64, 8 * MIB);
         let before = file_hashes(directory).map_or(0, |hashes| hashes.len());
         let victim = &mut cluster.nodes[node];
         std::thread::scope(|scope| {
@@ -178,7 +162,7 @@ fn objects_and_files_match_after_crashes_and_damage() {
 
     // A node is killed when object GC starts to delete the chunks of a deleted and of a replaced object.
     s3.request("DELETE", &format!("/{BUCKET}/object-0"), None, &[]).expect(204);
-    let replacement = content(2 * MIB, 10);
+    let replacement = random_bytes(10, 2 * MIB);
     put(&cluster, "object-1", &replacement).unwrap();
     let deleted = [objects.remove("object-0"), objects.insert("object-1".to_owned(), replacement)];
     let deleted: Vec<_> = deleted.iter().flatten().flat_map(|object| object.chunks(MIB)).map(xxh3_64).collect();
@@ -213,7 +197,7 @@ fn chunk_directory_is_moved_and_its_loss_is_a_lost_disk() {
     let seed = cluster.address(1).to_string();
     cluster.nodes[0].set_env("QUORATE_SEEDS", seed);
     cluster.launch();
-    let objects = Objects::from([("cat".to_owned(), content(4 * MIB, 1))]);
+    let objects = Objects::from([("cat".to_owned(), random_bytes(1, 4 * MIB))]);
     put(&cluster, "cat", &objects["cat"]).unwrap();
     let [root, default, hdd] = ["", "n1/chunks", "hdd"].map(|name| cluster.path(name));
     let run = |line: &str| drop(shell(line, &root).expect_code(0));
@@ -298,7 +282,7 @@ fn failing_chunk_disk_is_reported_and_fails_no_upload() {
         ("chattr -R +i mount/p*", "chattr -R -i mount/p*", "n1 had an I/O error"),
     ]) {
         disk.run(fault);
-        let object = content(4 * MIB, seed);
+        let object = random_bytes(seed, 4 * MIB);
         s3.request("PUT", &format!("/{BUCKET}/{seed}"), None, &object).expect(200);
         objects.insert(seed.to_string(), object);
         let status = wait_for_agreement(&cluster, "client.toml", &[0], FAILING_CHUNK_DIR);
@@ -317,7 +301,7 @@ fn failing_chunk_disk_delays_the_exit_but_not_the_clean_shutdown_marker() {
     let disk = LoopDisk::mount();
     set_chunk_dir(&mut cluster, 0, &disk.0.path().join("mount"));
     cluster.launch();
-    let objects = Objects::from([("cat".to_owned(), content(MIB, 1))]);
+    let objects = Objects::from([("cat".to_owned(), random_bytes(1, MIB))]);
     put(&cluster, "cat", &objects["cat"]).unwrap();
     disk.run("fsfreeze --freeze mount");
     cluster.nodes[0].signal(Signal::TERM);
@@ -338,7 +322,7 @@ fn fill_and_empty(mount_options: &str) {
     set_chunk_dir(&mut cluster, 0, &directory);
     cluster.launch();
     let is_full = |cluster: &TestCluster| cluster.status(0)["node"]["chunk_dir"]["full"] == true;
-    let object = content(MIB, 1);
+    let object = random_bytes(1, MIB);
     let mut stored = Objects::new();
     let refusal = wait_for("an upload is refused for the full directory", || {
         let name = stored.len().to_string();
@@ -355,11 +339,11 @@ fn fill_and_empty(mount_options: &str) {
     assert!(refusal.contains("chunk directory") && refusal.contains("n1"), "{refusal}");
     let status = wait_for_agreement(&cluster, "client.toml", &[0], FULL_CHUNK_DIR);
     assert!(status.contains("the chunk directory of n1 is nearly full"), "{status}");
-    let status = cluster.quorate().args(["status", "--verbose"]).run().text();
+    let status = cluster.as_app("status --verbose").text();
     assert!(status.contains("chunk files: "), "{status}");
     assert_eq!(cluster.status(0)["node"]["chunk_dir"]["separate"], true);
     assert!(cluster.http(0).metric("quorate_chunk_dir_full") > 0.0);
-    cluster.http(0).put(&item_path("t", "k"), None, &content(MIB / 2, 2)).expect(200);
+    cluster.http(0).put(&item_path("t", "k"), None, &random_bytes(2, MIB / 2)).expect(200);
     assert_objects(&cluster, &stored);
 
     // The node also starts, and deletes, if something else has taken the reserve.

@@ -2,17 +2,17 @@
 
 use std::fs;
 
-use quorate_client::{Address, Client, ClientOptions};
+use quorate_client::{Client, ClientOptions};
 use tokio::runtime::Runtime;
 
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::shell;
 use crate::support::process::PROGRAM;
+use crate::support::workload::address;
 use crate::wait_for;
 
 fn put(runtime: &Runtime, client: &Client) -> Result<(), String> {
-    let address = Address::new("t".into(), "k".into(), "".into()).expect("the address is valid");
-    runtime.block_on(client.put(address, "v").send()).map(drop).map_err(|error| error.to_string())
+    runtime.block_on(client.put(address("t", "k"), "v").send()).map(drop).map_err(|error| error.to_string())
 }
 
 /// The node accepts the connections of administrators, and comes first in the profile.
@@ -37,9 +37,9 @@ fn member_with_an_empty_disk_is_skipped() {
 
     let profile = fs::read_to_string(cluster.path("client.toml")).unwrap();
     let profile = profile.replace("nodes = [", &format!("nodes = [\"{}\", ", cluster.address(node)));
-    fs::write(cluster.path("client.toml"), profile).unwrap();
+    cluster.write("client.toml", profile);
     cluster.access("list").expect_code(0);
-    cluster.quorate().args("cluster change --admin ops --weight n2=2".split(' ')).run().expect_code(0);
+    cluster.as_app("cluster change --admin ops --weight n2=2").expect_code(0);
 }
 
 #[test]

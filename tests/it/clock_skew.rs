@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
+use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
 use crate::support::http::item_path;
 use crate::support::s3::S3Client;
 use crate::wait_for;
@@ -29,6 +29,24 @@ pub(crate) fn set_clock(cluster: &mut TestCluster, node: usize, ahead: i64) {
     let shim = clock_shim(cluster);
     cluster.nodes[node].set_env("LD_PRELOAD", shim);
     cluster.nodes[node].set_env("WALL_CLOCK_AHEAD", ahead.to_string());
+}
+
+/// Starts all nodes with their clocks ahead by `seconds`.
+pub(crate) fn start_later(cluster: &mut TestCluster, seconds: i64) {
+    for node in 0..cluster.nodes.len() {
+        set_clock(cluster, node, seconds);
+        cluster.start_node(node);
+    }
+    cluster.wait_all_ready();
+}
+
+/// Restarts one node after the other with its clock `ahead` seconds ahead, and waits until all are ready.
+pub(crate) fn restart_with_clocks(cluster: &mut TestCluster, ahead: i64) {
+    for node in 0..cluster.nodes.len() {
+        set_clock(cluster, node, ahead);
+        cluster.kill_and_restart(node);
+    }
+    cluster.wait_all_ready();
 }
 
 /// Starts a cluster with a last-writer-wins table and the given clock offsets in seconds.
@@ -69,16 +87,6 @@ fn wait_for_skew(cluster: &TestCluster, expected: [i64; 3]) {
     });
 }
 
-/// Restarts each node with a correct clock.
-fn correct_clocks(cluster: &mut TestCluster) {
-    for node in 0..3 {
-        cluster.nodes[node].kill();
-        set_clock(cluster, node, 0);
-        cluster.start_node(node);
-    }
-    cluster.wait_all_ready();
-}
-
 /// Two of three clocks are an hour ahead, so the majority is wrong and the cluster accepts its timestamps. Regression
 /// test: after the clocks were corrected, overwrites and deletes of those items failed with 409 for an hour.
 #[test]
@@ -88,7 +96,7 @@ fn item_with_a_future_timestamp_stays_writable_and_deletable() {
     for key in &keys {
         cluster.http(0).put(&format!("{}?w=3", item_path(TABLE, key)), None, b"of the future").expect(200);
     }
-    correct_clocks(&mut cluster);
+    restart_with_clocks(&mut cluster, 0);
     wait_for_skew(&cluster, [0, 0, 0]);
     let assert_value = |key: &str, value: &[u8]| {
         for http in cluster.http_clients() {
@@ -137,7 +145,7 @@ fn skewed_node_timestamps_no_write_and_is_reported() {
         let ahead = stamp.duration_since(SystemTime::now()).unwrap_or_default();
         assert!(ahead.as_secs() < 60, "key {key} was written at {written}, {ahead:?} from now");
     }
-    let status = cluster.quorate().args(["status"]).run().expect_code(0);
+    let status = cluster.as_app("status").expect_code(0);
     // The measured skew can be up to half a round trip less than an hour.
     let named = |ahead: &str| format!("the clock of n2 is {ahead} ahead of most members");
     assert!(["59m", "1h"].iter().any(|ahead| status.text().contains(&named(ahead))), "{status}");
@@ -189,16 +197,12 @@ fn wrong_clocks_neither_shorten_a_ttl_nor_hide_a_value_and_fail_readiness() {
 #[ignore = "system"]
 fn s3_signatures_expire_by_the_corrected_clock() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
-    for (node, name) in NAMES.iter().enumerate().take(3) {
-        let section = format!("[s3]\nlisten = \"{}\"\ntls = \"off\"\n", cluster.s3_address(node));
-        std::fs::write(cluster.path(&format!("{name}.toml")), cluster.config(node) + &section).unwrap();
-    }
-    cluster.write_profile("admin.toml", "ops");
+    (0..3).for_each(|node| cluster.write_config(node, cluster.config(node) + &cluster.s3_section(node)));
     let clocks = [0, -SKEW_SECS, SKEW_SECS];
     // All clocks are shifted, because the certificates are not valid in the past.
     let cluster = start_with_clocks(cluster, clocks.map(|ahead| ahead + SKEW_SECS));
     wait_for_skew(&cluster, clocks);
-    let key = cluster.command("admin.toml").args(["access", "key", "add", "app", "--json"]).run().expect_code(0).json();
+    let key = cluster.as_admin("access key add app --json").expect_code(0).json();
     for node in 0..3 {
         let s3 = S3Client::new(cluster.s3_address(node), &key);
         let list_buckets = |ahead: i64| {

@@ -3,7 +3,6 @@
 use std::process::Command;
 use std::{fs, thread};
 
-use crate::formats::admin;
 use crate::rejoin::{create_on, restart_empty};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::CliCommand;
@@ -20,10 +19,10 @@ fn start_nodes(shards: u16) -> TestCluster {
 
 /// Makes n1 hang when it joins, and returns the command that creates the cluster.
 fn create_with_hanging_node(cluster: &TestCluster, timeout: &str) -> CliCommand {
-    fs::write(cluster.path("n1/rocksdb/FORMAT.copy"), "").expect("failed to empty the file");
+    cluster.write("n1/rocksdb/FORMAT.copy", "");
     assert!(Command::new("mkfifo").arg(cluster.path(STAGED_FORMAT)).status().expect("mkfifo is installed").success());
     let nodes = (0..3).map(|node| format!("{}={}", NAMES[node], cluster.address(node)));
-    admin(cluster, "cluster create --admin ops --partitions 4 --timeout").arg(timeout).args(nodes)
+    cluster.admin("cluster create --admin ops --partitions 4 --timeout").arg(timeout).args(nodes)
 }
 
 fn wait_until_usable(cluster: &TestCluster) {
@@ -106,7 +105,7 @@ fn grow_to_that_the_nodes_cannot_hold_is_refused_with_its_cost() {
     let cluster = start_nodes(1);
     let create = |size: &str| {
         let nodes = (0..3).map(|node| format!("{}={}", NAMES[node], cluster.address(node)));
-        admin(&cluster, "cluster create --admin ops --timeout 60s --grow-to").arg(size).args(nodes).run()
+        cluster.admin("cluster create --admin ops --timeout 60s --grow-to").arg(size).args(nodes).run()
     };
     create("100").expect_code(1).expect_stderr(&["n1 cannot hold", "1024 partitions take about 256 MiB", "is 64 MiB"]);
     create("6").expect_code(0);
@@ -121,7 +120,7 @@ fn default_partition_count_follows_the_smallest_write_buffers() {
         cluster.start_node(node);
     }
     let nodes = (0..3).map(|node| format!("{}={}", NAMES[node], cluster.address(node)));
-    admin(&cluster, "cluster create --admin ops --timeout 60s").args(nodes).run().expect_code(0);
-    let status = cluster.quorate().args(["status"]).run().text();
+    cluster.admin("cluster create --admin ops --timeout 60s").args(nodes).run().expect_code(0);
+    let status = cluster.as_app("status").text();
     assert!(status.contains("128 partitions"), "{status}");
 }

@@ -24,16 +24,15 @@ fn config_check_validates_without_starting_a_node() {
         assert!(report.contains(needles), "no {needles:?} in {report}");
     }
     let many_threads = cluster.config(0).replace("[storage]\n", "[storage]\ncompaction_threads = 32\n");
-    fs::write(&file, many_threads).expect("failed to write the file");
+    cluster.write_config(0, many_threads);
     let report = check(&["--show"]).expect_code(0).text();
     assert!(report.contains("storage.compaction_threads = 1\n"), "the disk reserve allows only one: {report}");
     assert!(!cluster.path("n1").exists(), "the check created the data directory");
 
-    fs::write(&file, cluster.config(0).replace("durability = \"os\"", "durabilty = \"os\""))
-        .expect("failed to write the file");
+    cluster.write_config(0, cluster.config(0).replace("durability", "durabilty"));
     let expected = "n1.toml:5: unknown field \"durabilty\"; did you mean \"durability\"?";
     check(&[]).expect_code(1).expect_stderr(&[expected]);
-    fs::write(&file, cluster.config(0)).expect("failed to write the file");
+    cluster.write_config(0, cluster.config(0));
     fs::rename(cluster.path("certs/app.crt"), cluster.path("certs/n1.crt")).expect("failed to rename the file");
     fs::rename(cluster.path("certs/app.key"), cluster.path("certs/n1.key")).expect("failed to rename the file");
     check(&[]).expect_code(0);

@@ -54,7 +54,7 @@ fn fill(cluster: &TestCluster) {
         "row put site meta:lang=en",
         "put --table jobs.cas leader ann",
     ] {
-        cluster.quorate().args(line.split(' ')).run().expect_code(0);
+        cluster.as_app(line).expect_code(0);
     }
     cluster.put_object("photos/pets/cat.jpg", b"cat").expect("put the object");
     let (bucket, _) = parse_path("photos/pets");
@@ -340,7 +340,7 @@ fn charts_count_each_client_request_once_and_name_missing_nodes() {
     http.clone().with_token(None).get("/v1/kv/t/k").expect(401);
     cluster.http(2).get("/v1/kv/t/k").expect(200);
     http.get("/metrics").expect(200);
-    let put = || cluster.quorate().args(["put", "--sibling", "k", "v"]).run();
+    let put = || cluster.as_app("put --sibling k v");
     put().expect_code(0);
     access(&cluster, "revoke app table:*");
     put().expect_stderr(&["no write access"]);

@@ -11,8 +11,7 @@ use quorate_protocol::types::NodeId;
 use rocksdb::{ColumnFamilyDescriptor, DB, IteratorMode, Options};
 
 use crate::findings::{CORRUPT_DATABASE, wait_for_agreement};
-use crate::formats::admin;
-use crate::rebalance::{REBALANCE_TIMEOUT, change, progress};
+use crate::rebalance::{REBALANCE_TIMEOUT, change, wait_until_done};
 use crate::resource_faults::{load_shim, set_rule};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
@@ -48,10 +47,6 @@ fn assert_intact_via(http: &HttpClient) {
     }
 }
 
-pub(crate) fn stop(cluster: &mut TestCluster, node: usize) {
-    cluster.nodes[node].stop_cleanly();
-}
-
 #[test]
 #[ignore = "system"]
 fn corrupt_sst_files_are_never_served_and_are_salvaged_without_a_restart() {
@@ -62,7 +57,7 @@ fn corrupt_sst_files_are_never_served_and_are_salvaged_without_a_restart() {
             .put(&format!("{}?w=3", item_path("sst", &key.to_string())), None, &value(key))
             .expect(200);
     }
-    stop(&mut cluster, 1);
+    cluster.nodes[1].stop_cleanly();
     let files = fs::read_dir(cluster.path("n2/rocksdb"))
         .expect("failed to list the database files")
         .map(|entry| entry.expect("failed to read a directory entry"));
@@ -131,9 +126,7 @@ fn row_value(row: usize) -> Vec<u8> {
 /// Starts three of four nodes, and writes the rows to all of them.
 fn cluster_with_rows() -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 8, ..ClusterOptions::SMALL });
-    (0..3).for_each(|node| cluster.start_node(node));
-    cluster.create_with_nodes(3, &[]).expect_code(0);
-    cluster.wait_ready(&[0, 1, 2]);
+    cluster.launch_first(3, &[]);
     write_rows(&cluster);
     cluster
 }
@@ -174,11 +167,11 @@ pub(crate) fn wait_for_rows(http: &HttpClient, replicas: usize) {
 fn flipped_bit_and_a_restart_cost_no_quorum_while_another_node_is_down() {
     let mut cluster = cluster_with_rows();
     cluster.nodes[2].kill();
-    stop(&mut cluster, 0);
+    cluster.nodes[0].stop_cleanly();
     flip_bit(&cluster, "n1", 40);
     cluster.start_node(0);
     wait_for_rows(&cluster.http(0), 2);
-    stop(&mut cluster, 0);
+    cluster.nodes[0].stop_cleanly();
     cluster.start_node(0);
     wait_for_rows(&cluster.http(1), 2);
     for key in 0..32 {
@@ -194,7 +187,7 @@ fn flipped_bit_and_a_restart_cost_no_quorum_while_another_node_is_down() {
 fn corrupt_footer_leaves_the_node_ready_while_another_node_is_down() {
     let mut cluster = cluster_with_rows();
     cluster.nodes[2].kill();
-    stop(&mut cluster, 0);
+    cluster.nodes[0].stop_cleanly();
     flip_bit(&cluster, "n1", 100);
     cluster.start_node(0);
     cluster.wait_ready(&[0]);
@@ -207,18 +200,18 @@ fn corrupt_footer_leaves_the_node_ready_while_another_node_is_down() {
 #[ignore = "system"]
 fn one_accept_loss_ends_unnamed_damage_on_two_owners() {
     let mut cluster = cluster_with_rows();
-    (0..2).for_each(|node| stop(&mut cluster, node));
+    (0..2).for_each(|node| cluster.nodes[node].stop_cleanly());
     for (node, name) in ["n1", "n2"].into_iter().enumerate() {
         flip_bit(&cluster, name, 100);
         cluster.start_node(node);
     }
     wait_for_within(REBALANCE_TIMEOUT, "the loss is listed", || {
         std::thread::sleep(Duration::from_secs(1));
-        let text = admin(&cluster, "cluster losses").run().text();
+        let text = cluster.as_admin("cluster losses").text();
         if text.contains("keys are unreadable") { Ok(()) } else { Err(text) }
     });
-    admin(&cluster, "cluster accept-loss --yes").run().expect_code(0);
-    admin(&cluster, "cluster losses").run().expect_code(0);
+    cluster.as_admin("cluster accept-loss --yes").expect_code(0);
+    cluster.as_admin("cluster losses").expect_code(0);
     cluster.http(0).get(&item_path("names.cas", "one")).expect(404);
     for node in 0..3 {
         assert_eq!(cluster.status(node)["node"]["unverified"], false);
@@ -232,7 +225,7 @@ fn one_accept_loss_ends_unnamed_damage_on_two_owners() {
 fn node_starts_after_a_crash_although_a_table_file_has_bad_sectors() {
     let mut cluster = cluster_with_rows();
     load_shim(&mut cluster);
-    stop(&mut cluster, 0);
+    cluster.nodes[0].stop_cleanly();
     let (_, table) = largest_table(&cluster, "n1");
     cluster.start_node(0);
     cluster.wait_ready(&[0]);
@@ -248,7 +241,7 @@ fn node_starts_after_a_crash_although_a_table_file_has_bad_sectors() {
 #[ignore = "system"]
 fn flipped_bit_does_not_block_the_replacement_of_its_node() {
     let mut cluster = cluster_with_rows();
-    stop(&mut cluster, 0);
+    cluster.nodes[0].stop_cleanly();
     flip_bit(&cluster, "n1", 40);
     cluster.start_node(0);
     cluster.wait_ready(&[0, 1, 2]);
@@ -258,10 +251,7 @@ fn flipped_bit_does_not_block_the_replacement_of_its_node() {
     }
     cluster.start_node(3);
     change(&cluster, &["--add", &format!("n4={}", cluster.address(3)), "--remove", "n1"]);
-    wait_for_slowly("all replicas are in place", || {
-        let now = progress(&cluster);
-        if now["done"] == true { Ok(()) } else { Err(now.to_string()) }
-    });
+    wait_until_done(&cluster);
     wait_for_rows(&cluster.http(3), 3);
 }
 
@@ -269,7 +259,7 @@ fn flipped_bit_does_not_block_the_replacement_of_its_node() {
 #[ignore = "system"]
 fn different_flipped_bits_on_two_nodes_are_both_repaired() {
     let mut cluster = cluster_with_rows();
-    (0..2).for_each(|node| stop(&mut cluster, node));
+    (0..2).for_each(|node| cluster.nodes[node].stop_cleanly());
     flip_bit(&cluster, "n1", 20);
     flip_bit(&cluster, "n2", 50);
     (0..2).for_each(|node| cluster.start_node(node));
@@ -283,7 +273,7 @@ fn different_flipped_bits_on_two_nodes_are_both_repaired() {
 #[ignore = "system"]
 fn corrupt_database_is_reported_until_it_is_salvaged() {
     let mut cluster = cluster_with_rows();
-    stop(&mut cluster, 1);
+    cluster.nodes[1].stop_cleanly();
     flip_bit(&cluster, "n2", 40);
     // A file in place of the quarantine directory makes every copy of the partition fail.
     let obstacle = cluster.path("n2/quarantine");
@@ -336,7 +326,7 @@ fn node_with_a_corrupt_recent_writes_log_starts_on_the_first_attempt() {
     for key in items.clone() {
         put_with_write_id(&cluster.http(key % 3), &format!("{}?w=3", item_path("sst", &key.to_string())), key);
     }
-    stop(&mut cluster, 1);
+    cluster.nodes[1].stop_cleanly();
     // A write ID occurs in its item record and again in the recent-writes log, which sorts after all items.
     let mut corrupted = 0;
     for path in tables(&cluster, "n2") {
@@ -417,10 +407,6 @@ fn table_files(path: &Path, family: &str) -> Vec<PathBuf> {
     files.map(|file| path.join(file.name.trim_start_matches('/'))).collect()
 }
 
-fn sum(http_clients: &[HttpClient], name: &str) -> f64 {
-    http_clients.iter().map(|http| http.metric(name)).sum()
-}
-
 /// Checks that the cluster recovers from corrupt hints. Regression test: an undeliverable hint blocked the purge of its
 /// partition's tombstones on all nodes forever, and an unreadable hint made every start of the node fail.
 fn check_undeliverable_hint(corruption: HintCorruption) {
@@ -437,7 +423,7 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
     let fallback = (0..3).max_by(|a, b| pending(*a).total_cmp(&pending(*b))).expect("the range is not empty");
     let kept = pending(fallback);
     assert!(kept >= 2.0, "n{} has too few hints: {kept}", fallback + 1);
-    stop(&mut cluster, fallback);
+    cluster.nodes[fallback].stop_cleanly();
     let data = cluster.path(&format!("n{}/rocksdb", fallback + 1));
     match corruption {
         HintCorruption::Records => assert!(corrupt_hint_records(&data) >= 2),
@@ -467,9 +453,8 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
     cluster.start_node(3);
     cluster.start_node(4);
     cluster.wait_all_ready();
-    let http_clients = cluster.http_clients();
     wait_for_slowly("no hints are pending", || {
-        let pending = sum(&http_clients, "quorate_hints_pending");
+        let pending = cluster.total("quorate_hints_pending");
         if pending == 0.0 { Ok(()) } else { Err(format!("{pending} hints")) }
     });
     let orphaned = cluster.http(fallback).metric("quorate_hints_orphaned_total");
@@ -497,12 +482,12 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
         Ok(())
     });
     // Tombstones are purged in every partition.
-    let before = sum(&http_clients, "quorate_tombstones_purged_total");
+    let before = cluster.total("quorate_tombstones_purged_total");
     for key in 0..ITEMS {
         cluster.http(key % 5).request("DELETE", &item_path("kept", &key.to_string()), &[], &[]).expect(200);
     }
     wait_for_slowly("every tombstone is purged by its three owners", || {
-        let purged = sum(&http_clients, "quorate_tombstones_purged_total") - before;
+        let purged = cluster.total("quorate_tombstones_purged_total") - before;
         if purged >= 3.0 * ITEMS as f64 { Ok(()) } else { Err(format!("{purged} of {}", 3 * ITEMS)) }
     });
 }
@@ -530,10 +515,10 @@ fn running_node_replaces_corrupt_hints_and_feed_logs_under_a_watch() {
         }
     };
     watcher.stop(Signal::TERM);
-    stop(&mut cluster, 2);
+    cluster.nodes[2].stop_cleanly();
     write(&cluster, 0..100);
     cluster.http(0).wait_for_metric("quorate_hints_pending", |hints| hints >= 50.0);
-    stop(&mut cluster, 0);
+    cluster.nodes[0].stop_cleanly();
     let files = ["hints", "feed"].map(|family| table_files(&cluster.path("n1/rocksdb"), family)).concat();
     cluster.start_node(0);
     cluster.wait_ready(&[0]);

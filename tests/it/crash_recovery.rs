@@ -114,10 +114,7 @@ const WRITES_BEFORE_KILL: usize = 600;
 /// Writes distinct items sequentially until `stop` is set, and returns the acknowledged writes.
 async fn write_until(client: Client, writer: usize, stop: &AtomicBool, count: &AtomicUsize) -> Acknowledged {
     let mut acked = Acknowledged::new();
-    for turn in 0.. {
-        if stop.load(Ordering::Relaxed) {
-            break;
-        }
+    for turn in (0..u64::MAX).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let (key, value) = (format!("writer {writer} turn {turn}"), format!("{writer} {turn} {}", "x".repeat(300)));
         let address = Address::new(TABLE.into(), Bytes::from(key.clone()), "".into()).expect("the address is valid");
         let put = client.put(address, value.clone()).timeout(Duration::from_secs(1)).send();
@@ -150,12 +147,7 @@ fn acknowledged_writes_survive_a_crash_of_all_nodes() {
             let count = count.load(Ordering::Relaxed);
             if count >= WRITES_BEFORE_KILL { Ok(()) } else { Err(format!("{count} of {WRITES_BEFORE_KILL}")) }
         });
-        for node in &mut cluster.nodes {
-            node.signal(Signal::KILL);
-        }
-        for node in &mut cluster.nodes {
-            node.wait();
-        }
+        cluster.crash_all();
         stop.store(true, Ordering::Relaxed);
         let before = acked.len();
         acked.extend(runtime.block_on(writers.join_all()).into_iter().flatten());

@@ -6,7 +6,7 @@ use quorate_protocol::replica::KeyKind;
 use serde_json::{Value as Json, json};
 
 use crate::clock_skew::set_clock;
-use crate::corruption::{open_database, stop};
+use crate::corruption::open_database;
 use crate::disk_restore::copy;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::HttpResponse;
@@ -23,18 +23,14 @@ const NEIGHBOR: &str = "/v1/kv/default/k/neighbor";
 pub(crate) fn start(nodes: usize, purge_after: &str) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes, ..ClusterOptions::SMALL });
     cluster.set_purge_after(purge_after);
-    for node in 0..nodes {
-        set_clock(&mut cluster, node, 0);
-        cluster.start_node(node);
-    }
-    cluster.create_with(&["--partitions", "4"]).expect_code(0);
-    cluster.wait_all_ready();
+    (0..nodes).for_each(|node| set_clock(&mut cluster, node, 0));
+    cluster.launch_with(&["--partitions", "4"]);
     cluster
 }
 
 /// Returns each owner's copy of [`ITEM`], in preference order.
 fn copies(cluster: &TestCluster) -> Vec<Json> {
-    let report = cluster.quorate().args(["key", "inspect", "k", "--json"]).run().json();
+    let report = cluster.as_app("key inspect k --json").json();
     let replicas = report["replicas"].as_array().expect("replicas is an array");
     replicas.iter().filter(|replica| replica["role"] == "owner").cloned().collect()
 }
@@ -119,10 +115,10 @@ fn attempts_older_than_the_recent_writes_log_undo_no_delete_or_put() {
     let mut cluster = start(3, "1h");
     let write_id = [("quorate-write-id", "000000000000000000000000000000a1")];
     // The first attempt is stranded on n1.
-    stop(&mut cluster, 1);
-    stop(&mut cluster, 2);
+    cluster.nodes[1].stop_cleanly();
+    cluster.nodes[2].stop_cleanly();
     cluster.http(0).request("PUT", &format!("{ITEM}?w=1"), &write_id, b"old").expect(200);
-    stop(&mut cluster, 0);
+    cluster.nodes[0].stop_cleanly();
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.wait_ready(&[1, 2]);
@@ -167,7 +163,7 @@ fn purging_resumes_after_an_outage_of_all_owners() {
     let mut cluster = start(4, "1s");
     let (owners, fallback) = owners_and_fallback(&cluster);
     for node in owners {
-        stop(&mut cluster, node);
+        cluster.nodes[node].stop_cleanly();
     }
     let (http, mut context) = (cluster.http(fallback), None);
     for _ in 0..3 {
@@ -195,7 +191,7 @@ fn context_of_a_busy_key_shrinks_after_restarts() {
     // Each process adds an entry. Up to six are kept without pruning, and the newest version may add a seventh.
     let mut lengths = vec![write(&cluster)];
     for _ in 0..8 {
-        stop(&mut cluster, 0);
+        cluster.nodes[0].stop_cleanly();
         cluster.start_node(0);
         cluster.wait_all_ready();
         lengths.push(write(&cluster));
@@ -211,15 +207,15 @@ fn context_of_a_busy_key_shrinks_after_restarts() {
 fn stale_directory_stops_its_node_until_the_loss_is_accepted() {
     let mut cluster = start(3, "1s");
     cluster.http(0).put(&format!("{STRICT_ITEM}&w=3"), None, b"deleted").expect(200);
-    stop(&mut cluster, 2);
+    cluster.nodes[2].stop_cleanly();
     copy(&cluster.path("n3"), &cluster.path("backup"));
     cluster.http(0).request("DELETE", STRICT_ITEM, &[], &[]).expect(200);
     cluster.start_node(2);
     wait_until_purged(&cluster);
-    let status = cluster.quorate().args(["status", "--verbose"]).run().expect_code(0).text();
+    let status = cluster.as_app("status --verbose").expect_code(0).text();
     assert!(status.contains("s old (purge_after 1s)"), "{status}");
 
-    stop(&mut cluster, 2);
+    cluster.nodes[2].stop_cleanly();
     fs::remove_dir_all(cluster.path("n3")).unwrap();
     copy(&cluster.path("backup"), &cluster.path("n3"));
     let assert_refused = |cluster: &mut TestCluster, advice: &str| {
@@ -232,7 +228,7 @@ fn stale_directory_stops_its_node_until_the_loss_is_accepted() {
     cluster.wait_for_status(0, "n3 holds the horizon back", |status| {
         status["node"]["purge"]["blocked_by"].to_string().contains("n3")
     });
-    stop(&mut cluster, 1);
+    cluster.nodes[1].stop_cleanly();
     assert_refused(&mut cluster, "last copy of some items (unreachable or unverified: n2)");
 
     cluster.start_node(1);

@@ -129,7 +129,7 @@ fn second_process_on_a_cloned_disk_is_rejected_with_a_reason() {
     let config = cluster.config(1).replace("data_dir = \"n2\"", "data_dir = \"clone\"");
     let config = config.replace(&http, &cluster.ports.http(5).to_string());
     let config = config.replace(&control, &cluster.ports.control(5).to_string());
-    fs::write(cluster.path("clone.toml"), config).expect("failed to write the configuration");
+    cluster.write("clone.toml", config);
     let directory = cluster.path("");
     let arguments = ["server", "--config", &path_string(&cluster.path("clone.toml"))];
     let mut clone = Process::new(arguments, &directory, &cluster.path("clone.log"));
@@ -377,7 +377,7 @@ fn power_loss_without_fsync_is_detected_after_switching_to_sync() {
     roll_back(&cluster, "n3", "n3.old");
     forget_kernel_boot(&cluster.path("n3"));
     let config = cluster.config(2).replace("durability = \"os\"", "durability = \"sync\"");
-    fs::write(cluster.path("n3.toml"), config).expect("failed to write the configuration");
+    cluster.write_config(2, config);
     assert_no_false_misses_until_n2_returns(&mut cluster, &acked);
 }
 

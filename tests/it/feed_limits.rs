@@ -1,6 +1,5 @@
 //! Access control and resource limits of the change feed: revoked grants, many watches, and the size of the logs.
 
-use std::fs;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -12,10 +11,10 @@ use quorate_protocol::wire::{
     LogStatus, decode_control,
 };
 
-use crate::formats::admin;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, runtime};
 use crate::support::http::item_path;
 use crate::support::raw_frames::{RawConnection, frame};
+use crate::support::workload::address;
 use crate::{DEADLINE, wait_for, wait_for_slowly};
 
 fn table(name: &'static str) -> TableName {
@@ -53,13 +52,9 @@ async fn connect(cluster: &TestCluster, address: SocketAddr, node: NodeId, shard
     (connection, poll(node, shard, LogStart::After(end)))
 }
 
-fn total(cluster: &TestCluster, metric: &str) -> f64 {
-    cluster.http_clients().iter().map(|http| http.metric(metric)).sum()
-}
-
 fn wait_for_total(cluster: &TestCluster, metric: &str, least: f64) {
     wait_for_slowly(metric, || {
-        let total = total(cluster, metric);
+        let total = cluster.total(metric);
         if total >= least { Ok(()) } else { Err(format!("{total} of {least}")) }
     });
 }
@@ -78,8 +73,8 @@ async fn next_change(watch: &mut Watch<ClientItemStore>) -> Result<Address, Watc
 /// Writes 100 items with keys of 1,000 bytes.
 async fn write_batch(client: &Client, batch: u32) {
     let put = async |number| {
-        let address = Address::new("carts".into(), format!("{batch:500}{number:500}").into(), Bytes::new());
-        client.put(address.expect("the key fits"), "").w(3).timeout(DEADLINE).send().await.expect("failed to write");
+        let address = address("carts", &format!("{batch:500}{number:500}"));
+        client.put(address, "").w(3).timeout(DEADLINE).send().await.expect("failed to write");
     };
     join_all((0..100).map(put)).await;
 }
@@ -91,8 +86,7 @@ fn revoked_grant_ends_the_watch() {
     let cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::SMALL });
     let runtime = runtime();
     let client = cluster.client(&runtime);
-    let control = cluster.address(0);
-    let shard_port = SocketAddr::new(control.ip(), control.port() + 1);
+    let [control, shard_port] = cluster.quic_ports(0);
     let routes = [(shard_port, 0, 0), (shard_port, 1, 1), (control, 0, 1), (control, 2, 0)];
     let mut connections = routes.map(|(address, node, shard)| {
         runtime.block_on(async {
@@ -110,7 +104,7 @@ fn revoked_grant_ends_the_watch() {
         let writer =
             Client::connect(ClientOptions::new(cluster.addresses(), cluster.credentials("ops"))).await.unwrap();
         for key in 0..20 {
-            let address = Address::new("carts".into(), format!("secret {key}").into(), Bytes::new()).unwrap();
+            let address = address("carts", &format!("secret {key}"));
             writer.put(address, "value").w(3).send().await.unwrap();
         }
         for connection in &mut connections {
@@ -139,26 +133,26 @@ fn many_watches_displace_no_other_request() {
     let watches: Vec<_> =
         watches.map(|mut watch| runtime.spawn(async move { next_change(&mut watch).await })).collect();
     wait_for_total(&cluster, "quorate_feed_polls_waiting", POLLS);
-    admin(&cluster, "quota set principal:app 20").run().expect_code(0);
+    cluster.as_admin("quota set principal:app 20").expect_code(0);
 
-    let renewed = total(&cluster, "quorate_feed_polls_total") + POLLS;
+    let renewed = cluster.total("quorate_feed_polls_total") + POLLS;
     wait_for_slowly("every poll is renewed", || {
         cluster.http(0).put(&item_path("other", "key"), None, b"value").expect(200);
-        let polls = total(&cluster, "quorate_feed_polls_total");
+        let polls = cluster.total("quorate_feed_polls_total");
         if polls >= renewed { Ok(()) } else { Err(format!("{polls} of {renewed}")) }
     });
     for metric in ["quota_rejections_total", "requests_rejected_total", "feed_polls_rejected_total"] {
-        assert!(total(&cluster, &format!("quorate_{metric}")) < 1.0, "{metric}");
+        assert!(cluster.total(&format!("quorate_{metric}")) < 1.0, "{metric}");
     }
-    assert!(total(&cluster, "quorate_requests_in_flight") < f64::from(WATCHES));
-    admin(&cluster, "quota remove principal:app").run().expect_code(0);
+    assert!(cluster.total("quorate_requests_in_flight") < f64::from(WATCHES));
+    cluster.as_admin("quota remove principal:app").expect_code(0);
     cluster.http(0).put(&item_path("carts", "key"), None, b"value").expect(200);
     for change in runtime.block_on(join_all(watches)) {
         assert_eq!(change.unwrap().unwrap().key(), "key");
     }
 
     // The pages would fill the stream three times over, and its client reads nothing until all are queued.
-    let address = Address::new("other".into(), "large".into(), Bytes::new()).unwrap();
+    let address = address("other", "large");
     runtime.block_on(client.put(address.clone(), vec![0; 200_000]).send()).unwrap();
     let get = frame(Kind::Get, 2, GetRequest { address, consistency: Consistency::strict(2) }.to_body());
     runtime.block_on(async {
@@ -166,7 +160,7 @@ fn many_watches_displace_no_other_request() {
         for batch in 0..3 {
             write_batch(&client, batch).await;
         }
-        let served = total(&cluster, "quorate_feed_entries_served_total") + f64::from(WATCHES) * 60.0;
+        let served = cluster.total("quorate_feed_entries_served_total") + f64::from(WATCHES) * 60.0;
         connection.send_raw(&poll.to_bytes().repeat(WATCHES as usize)).await;
         wait_for_total(&cluster, "quorate_feed_entries_served_total", served);
         connection.send(&get).await;
@@ -196,7 +190,7 @@ fn many_watches_displace_no_other_request() {
 fn logs_stay_within_their_limit_and_refuse_no_write() {
     const BYTES_MAX: u64 = 1024 * 1024;
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
-    fs::write(cluster.path("n1.toml"), cluster.config(0) + "[feed]\nbytes_max = \"1 MiB\"\n").unwrap();
+    cluster.write_config(0, cluster.config(0) + "[feed]\nbytes_max = \"1 MiB\"\n");
     cluster.launch();
     let runtime = runtime();
     let client = cluster.client(&runtime);
@@ -217,7 +211,7 @@ fn logs_stay_within_their_limit_and_refuse_no_write() {
     wait_for_total(&cluster, "quorate_feed_rows_trimmed_early_total", 1.0);
     assert_eq!(usage(0)["bytes_max"], BYTES_MAX);
     assert!(usage(1)["retained_ms"].as_u64().unwrap() > 0);
-    let status = cluster.quorate().args(["status", "--verbose"]).run().expect_code(0).text();
+    let status = cluster.as_app("status --verbose").expect_code(0).text();
     assert!(status.contains("feed logs: ") && status.contains("the shortest reach back"), "{status}");
     let page = cluster.http(1).get("/console/node?name=n1").expect(200).to_string();
     assert!(page.contains("of 1.0 MiB, reaching back"), "{page}");

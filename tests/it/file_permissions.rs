@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, decode_control};
+use quorate_protocol::wire::{FailureCode, Kind};
 
 use crate::support::backup::{Repository, Site, files_below};
 use crate::support::cluster::{ClusterOptions, TestCluster, change_mode, path_string, runtime};
@@ -13,7 +13,7 @@ use crate::support::command::{CliCommand, shell};
 use crate::support::http::item_path;
 use crate::support::process::PROGRAM;
 use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
-use crate::support::raw_frames::{RawConnection, frame};
+use crate::support::raw_frames::{RawConnection, failure_of, frame};
 use crate::wait_for;
 
 fn mode_of(path: &Path) -> u32 {
@@ -118,8 +118,8 @@ fn data_directory_is_readable_only_by_its_owner() {
     // The node must not change the mode of a directory that contains unrelated files.
     fs::create_dir(cluster.path("n2")).expect("create the directory");
     change_mode(&cluster.path("n2"), 0o755);
-    fs::write(cluster.path("n2/letter"), b"dear").expect("write the file");
-    let rejected = CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "n2.toml"]).run();
+    cluster.write("n2/letter", b"dear");
+    let rejected = cluster.without_profile().args(["server", "--config", "n2.toml"]).run();
     rejected.expect_code(1).expect_stderr(&["n2", "0755", "chmod 700"]);
     assert_eq!(mode_of(&cluster.path("n2")), 0o755);
 }
@@ -155,7 +155,7 @@ fn corrupt_database_error_gives_recovery_steps_that_work() {
     cluster.nodes[0].stop_cleanly();
     let current = cluster.path("n1/rocksdb/CURRENT");
     let original = fs::read(&current).expect("read RocksDB's CURRENT file");
-    let start = || CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "n1.toml"]).run();
+    let start = || cluster.without_profile().args(["server", "--config", "n1.toml"]).run();
     let advice = ["n1/rocksdb", "corrupt", "move", "away", "`seeds`", "from the other replicas"];
     fs::write(&current, b"MANIFEST-999999\n").expect("write the file");
     start().expect_code(1).expect_stderr(&advice);
@@ -200,21 +200,14 @@ fn control_port_flood_is_rate_limited_while_others_are_served() {
     });
     let mut well_behaved = runtime.block_on(RawConnection::connect(&app, at)).expect("connect as a client");
     for number in 0..20 {
-        let response = runtime.block_on(async {
-            well_behaved.send(&frame(Kind::Status, number, Vec::new())).await;
-            well_behaved.next().await
-        });
+        let response = runtime.block_on(well_behaved.call(&frame(Kind::Status, number, Vec::new())));
         assert_eq!(response.expect("receive a reply").kind(), Some(Kind::StatusReply));
     }
-    let decode_failure = |response: &Frame| -> Option<Failure> {
-        (response.kind() == Some(Kind::Error))
-            .then(|| decode_control(&response.body, "error").expect("decode the error"))
-    };
     for flooding in flooder {
         let mut flooder = runtime.block_on(flooding).expect("join the task");
         let rejection = wait_for("the flooding client is rate-limited", || {
             let response = runtime.block_on(flooder.next())?;
-            let failure = decode_failure(&response).filter(|failure| failure.code == FailureCode::Overloaded);
+            let failure = failure_of(&response).filter(|failure| failure.code == FailureCode::Overloaded);
             failure.ok_or_else(|| format!("{:?}", response.header))
         });
         assert!(rejection.retry_after_ms > 0, "{rejection}");
@@ -234,7 +227,7 @@ fn token_key_rotation_keeps_only_the_previous_key_valid() {
     let rotate = |cluster: &TestCluster| {
         let at = cluster.ports.control(1).to_string();
         let admin = ["--admin-dir", "certs", "--admin", "ops", "--timeout", "2s"];
-        CliCommand::new().current_dir(&cluster.path("")).args(["cluster", "rotate-tokens", &at]).args(admin).run()
+        cluster.without_profile().args(["cluster", "rotate-tokens", &at]).args(admin).run()
     };
     let rotated = rotate(&cluster).expect_code(0).text();
     assert_eq!(rotated.matches("with key 2").count(), 3, "{rotated}");
@@ -259,7 +252,7 @@ fn token_key_rotation_keeps_only_the_previous_key_valid() {
         http.put(&target, Some(&first), b"forged").expect_error(400, "bad_input", &["key 1", "read the item again"]);
     }
     // A client certificate is not allowed to rotate keys.
-    let output = CliCommand::new().current_dir(&cluster.path("")).args(["cluster", "rotate-tokens"]);
+    let output = cluster.without_profile().args(["cluster", "rotate-tokens"]);
     let output =
         output.arg(cluster.ports.control(0).to_string()).args(["--admin-dir", "certs", "--admin", "app"]).run();
     output.expect_code(8).expect_stderr(&["may not send frames of kind Metadata"]);

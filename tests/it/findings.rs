@@ -8,11 +8,10 @@ use serde_json::Value as Json;
 
 use crate::backup_status::{CORRUPT, INCOMPLETE, record, record_with};
 use crate::clock_skew::set_clock;
-use crate::formats::admin;
 use crate::readiness::wait_for_readyz;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
-use crate::support::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
+use crate::support::fault_proxy::ProxyPeer;
 use crate::support::http::HttpClient;
 use crate::wait_for_slowly;
 
@@ -186,11 +185,11 @@ fn loss_of_one_of_two_zones_is_predicted_and_reported() {
     let predicted = between(&created, "the loss of zone a would leave ", " without a quorum");
     cluster.wait_all_ready();
     wait_for_agreement(&cluster, "client.toml", &[0, 1, 2, 3], TWO_ZONES);
-    cluster.quorate().args(["status", "--check"]).run().expect_code(0);
-    let zone = &cluster.quorate().args(["status", "--json"]).run().json()["zones"][0];
+    cluster.as_app("status --check").expect_code(0);
+    let zone = &cluster.as_app("status --json").json()["zones"][0];
     assert!(zone["name"] == "a" && zone["can_be_lost"] == false, "{zone}");
     assert_eq!(format!("{} of 4 partitions", zone["partitions_without_quorum"]), predicted);
-    let plan = admin(&cluster, "cluster change --zone n1=c").run().expect_code(0).text();
+    let plan = cluster.as_admin("cluster change --zone n1=c").expect_code(0).text();
     assert!(plan.contains("any 1 node or any 1 zone (a, b, c)") && !plan.contains("the loss of zone"), "{plan}");
 
     (0..2).for_each(|node| cluster.nodes[node].kill());
@@ -201,10 +200,10 @@ fn loss_of_one_of_two_zones_is_predicted_and_reported() {
         let console = page(&cluster, 2, "/console");
         if console.contains(">unreachable for ") { Ok(console) } else { Err(console) }
     });
-    for advice in [status, console, admin(&cluster, "cluster progress --timeout 1s").run().text()] {
+    for advice in [status, console, cluster.as_admin("cluster progress --timeout 1s").text()] {
         assert!(advice.contains("is not responding") && !advice.contains("--dead"), "{advice}");
     }
-    cluster.quorate().args(["status", "--timeout", "1s"]).run().expect_code(0);
+    cluster.as_app("status --timeout 1s").expect_code(0);
     (2..4).for_each(|node| drop(cluster.nodes[node].wait_for_log("data is unavailable in")));
 }
 
@@ -237,7 +236,7 @@ fn expiring_certificates_and_other_neglect_are_reported() {
     record_with(&cluster, "ops", "/broken", "second", CORRUPT, 0).unwrap();
     let settings = "cluster set read_quorum=1 backup_interval=1d --allow-stale-reads";
     for line in ["access token add billing --expires 1d", "cluster pause", settings] {
-        admin(&cluster, line).run().expect_code(0);
+        cluster.as_admin(line).expect_code(0);
     }
     cluster.nodes[1].set_env("QUORATE_STORAGE_DISK_RESERVE", "1024 GiB");
     cluster.nodes[1].set_env("QUORATE_SEEDS", "absent.invalid:7400");
@@ -246,10 +245,10 @@ fn expiring_certificates_and_other_neglect_are_reported() {
         cluster.nodes[node].terminate();
         cluster.start_node(node);
     }
-    fs::write(cluster.path("certs/n1.crt"), "not a certificate").unwrap();
+    cluster.write("certs/n1.crt", "not a certificate");
     let profile = fs::read_to_string(cluster.path("client.toml")).unwrap();
     let stale = format!("nodes = [\"{}\", ", cluster.ports.control(3));
-    fs::write(cluster.path("client.toml"), profile.replace("nodes = [", &stale)).unwrap();
+    cluster.write("client.toml", profile.replace("nodes = [", &stale));
 
     // The largest reserve cannot fill a larger disk.
     let has_large_disk = cluster.status(0)["node"]["disk_free_bytes"].as_u64().unwrap() >= 1 << 40;
@@ -264,7 +263,7 @@ fn expiring_certificates_and_other_neglect_are_reported() {
         assert_eq!(log.matches("the CA certificate expires").count(), 1, "{log}");
     }
     // Only an administrator learns whose credentials expire.
-    let named = admin(&cluster, "status").run().text();
+    let named = cluster.as_admin("status").text();
     assert!(named.contains(" of billing") && named.contains("client app"), "{named}");
     for public in [status, page(&cluster, 0, "/console"), page(&cluster, 0, "/metrics")] {
         assert!(!public.contains("billing") && !public.contains("client app"), "{public}");
@@ -276,8 +275,7 @@ fn expiring_certificates_and_other_neglect_are_reported() {
 #[ignore = "system"]
 fn lost_disks_are_reported_without_advice_to_create_a_cluster() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
-    let seeds = cluster.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    cluster.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_SEEDS", &seeds));
+    cluster.set_seeds(3);
     cluster.launch();
     cluster.http(0).put("/v1/kv/t.cas/k", None, b"v").expect(200);
     (0..3).for_each(|node| cluster.nodes[node].kill());
@@ -290,12 +288,12 @@ fn lost_disks_are_reported_without_advice_to_create_a_cluster() {
     remove_data(&cluster, 0);
     cluster.start_node(0);
     let tls = "certificate = \"certs/ops.crt\"\nkey = \"certs/ops.key\"\nca = \"certs/ca.crt\"\n";
-    fs::write(cluster.path("n1-only.toml"), format!("nodes = [\"{}\"]\n{tls}", cluster.address(0))).unwrap();
+    cluster.write("n1-only.toml", format!("nodes = [\"{}\"]\n{tls}", cluster.address(0)));
     for advice in [
         wait_for_agreement(&cluster, "n1-only.toml", &[0], EMPTY_DISK),
         wait_for_readyz(&cluster.http(0), "cannot rejoin through the seeds").to_string(),
         cluster.http(0).get("/v1/kv/t/k").expect(503).to_string(),
-        cluster.quorate().args(["status", "--timeout", "1s"]).run().text(),
+        cluster.as_app("status --timeout 1s").text(),
         page(&cluster, 0, "/console"),
         cluster.nodes[0].log(),
     ] {
@@ -313,8 +311,7 @@ fn lost_disks_are_reported_without_advice_to_create_a_cluster() {
 #[ignore = "system"]
 fn broken_link_is_one_finding_on_every_node() {
     let mut cluster = TestCluster::prepare(ClusterOptions { proxy_port_offset: 5, ..ClusterOptions::SMALL });
-    let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 2 };
-    let network = FaultProxy::start(&[0, 1, 2].map(ports));
+    let network = cluster.start_proxy();
     cluster.launch();
     network.cut(&[ProxyPeer::Node(0)], &[ProxyPeer::Node(1)]);
     let status = wait_for_agreement(&cluster, "client.toml", &[0, 1, 2], BROKEN_LINK);
@@ -326,8 +323,7 @@ fn broken_link_is_one_finding_on_every_node() {
 #[ignore = "system"]
 fn blocked_shard_ports_are_an_outage() {
     let mut cluster = TestCluster::prepare(ClusterOptions { proxy_port_offset: 5, ..ClusterOptions::SMALL });
-    let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 2 };
-    let _network = FaultProxy::start(&[0, 1, 2].map(ports));
+    let _network = cluster.start_proxy();
     cluster.launch();
     // The proxy does not forward the port of a second shard.
     for node in 0..3 {
@@ -352,6 +348,6 @@ fn single_node_with_an_interrupted_upgrade_is_reported() {
     crate::upgrade::send_phase(&cluster, 0, crate::upgrade::PREPARE);
     let profile = fs::read_to_string(cluster.path("client.toml")).unwrap();
     let nodes = between(&profile, "nodes = [", "]");
-    fs::write(cluster.path("client.toml"), profile.replace(nodes, &format!("\"{}\"", cluster.address(0)))).unwrap();
+    cluster.write("client.toml", profile.replace(nodes, &format!("\"{}\"", cluster.address(0))));
     wait_for_agreement(&cluster, "client.toml", &[0], HALF_UPGRADED_NODE);
 }

@@ -11,18 +11,11 @@ use quorate_protocol::wire::ClusterSpec;
 use crate::DEADLINE;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::CliCommand;
-use crate::support::process::Signal;
 
 /// The reason that a node of this release is given for the next level.
 pub(crate) const TOO_OLD: &str = "the node is too old for format level 5; upgrade it";
 /// The environment variable whose value 1 makes a debug build support the next format level.
 pub(crate) const NEXT_LEVEL_VARIABLE: &str = "TEST_QUORATE_NEXT_LEVEL";
-
-/// Returns a command of the administrator. The arguments in `line` are separated by spaces.
-pub(crate) fn admin(cluster: &TestCluster, line: &str) -> CliCommand {
-    cluster.write_profile("admin.toml", "ops");
-    cluster.command("admin.toml").args(line.split(' '))
-}
 
 pub(crate) fn call<T>(
     cluster: &TestCluster,
@@ -48,13 +41,14 @@ pub(crate) fn assert_prints(command: CliCommand, expected: &str) {
     assert!(output.text().contains(expected), "no {expected:?} in\n{output}");
 }
 
+pub(crate) fn member(cluster: &TestCluster, node: usize) -> Member {
+    let name = format!("n{}", node + 1);
+    let Role::Node(id) = cluster.credentials(&name).identity().role else { panic!("{name} is not a node") };
+    Member { id, name, zone: String::new(), weight: 1, address: cluster.address(node).into() }
+}
+
 pub(crate) fn roster(cluster: &TestCluster, members: usize) -> Roster {
-    let member = |node: usize| {
-        let name = format!("n{}", node + 1);
-        let Role::Node(id) = cluster.credentials(&name).identity().role else { panic!("{name} is not a node") };
-        Member { id, name, zone: String::new(), weight: 1, address: cluster.address(node).into() }
-    };
-    Roster::new((0..members).map(member).collect()).expect("the members are distinct")
+    Roster::new((0..members).map(|node| member(cluster, node)).collect()).expect("the members are distinct")
 }
 
 pub(crate) fn spec(cluster: &TestCluster, members: usize) -> ClusterSpec {
@@ -63,20 +57,15 @@ pub(crate) fn spec(cluster: &TestCluster, members: usize) -> ClusterSpec {
     ClusterSpec::initial(id, roster(cluster, members), parameters, [7; 16]).expect("the spec is valid")
 }
 
-pub(crate) fn stop(cluster: &mut TestCluster, node: usize) {
-    cluster.nodes[node].signal(Signal::TERM);
-    assert!(cluster.nodes[node].wait().success());
-}
-
 #[test]
 fn new_cluster_starts_at_the_highest_level() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::SMALL });
     assert_eq!(storage_format(&cluster, 0), 12);
-    assert_prints(admin(&cluster, "status --verbose"), "\nformat level: 4\n");
-    assert_prints(admin(&cluster, "cluster enable-formats"), "format level 4 was already enabled on 1 member\n");
+    assert_prints(cluster.admin("status --verbose"), "\nformat level: 4\n");
+    assert_prints(cluster.admin("cluster enable-formats"), "format level 4 was already enabled on 1 member\n");
     assert!(cluster.http(0).get("/console").expect(200).to_string().contains("format level: 4"));
 
-    stop(&mut cluster, 0);
+    cluster.nodes[0].stop_cleanly();
     fs::remove_file(cluster.path("n1/rocksdb/FORMAT")).unwrap();
     cluster.start_node(0);
     assert_eq!(storage_format(&cluster, 0), 12);
@@ -110,6 +99,6 @@ fn only_a_debug_build_plays_the_next_release() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::SMALL });
     cluster.nodes[0].set_env(NEXT_LEVEL_VARIABLE, "1");
     cluster.launch();
-    let summary = admin(&cluster, "cluster enable-formats --json").env(NEXT_LEVEL_VARIABLE, "1").run().expect_code(0);
+    let summary = cluster.admin("cluster enable-formats --json").env(NEXT_LEVEL_VARIABLE, "1").run().expect_code(0);
     assert_eq!(summary.json()["format_level"], if cfg!(debug_assertions) { 5 } else { 4 });
 }

@@ -95,12 +95,10 @@ fn cluster_on(disks: &[&SmallDisk]) -> TestCluster {
         // therefore fit in the reserve.
         assert!(config.contains("write_buffers = \"64 MiB\""), "{config}");
         let config = config.replace("write_buffers = \"64 MiB\"", "write_buffers = \"16 MiB\"");
-        fs::write(cluster.path(&format!("{name}.toml")), config).expect("write the configuration");
+        cluster.write_config(node, config);
     }
     cluster.enable_dynamodb();
-    (0..NAMES.len()).for_each(|node| cluster.start_node(node));
-    cluster.create().expect_code(0);
-    cluster.wait_all_ready();
+    cluster.launch_with(&[]);
     cluster
 }
 
@@ -131,7 +129,7 @@ fn full_disk_forwards_puts_and_serves_reads_and_deletes() {
     let status = &cluster.status(0)["node"];
     assert!(status["disk"] == "reserve" || status["disk"] == "emergency", "{status}");
     assert!(full.metric("quorate_disk_full") > 0.0 && full.metric("quorate_disk_free_bytes") > 0.0);
-    let lines = cluster.quorate().args(["status"]).run().expect_code(0);
+    let lines = cluster.as_app("status").expect_code(0);
     let lines = String::from_utf8_lossy(&lines.stdout).into_owned();
     assert!(lines.contains("the disk of n1 is nearly full"), "{lines}");
 
@@ -215,7 +213,7 @@ fn full_cluster_stores_as_much_again_after_each_table_drop() {
     let mut cluster = cluster_on(&disks);
     let rounds = [0, 1, 2].map(|round| {
         let stored = fill(&cluster, round);
-        cluster.quorate().args(["table", "drop", "t", "--yes", "--admin", "ops"]).run().expect_code(0);
+        cluster.as_app("table drop t --yes --admin ops").expect_code(0);
         wait_for("all nodes accept values again", || {
             let levels = [0, 1, 2].map(|node| cluster.status(node)["node"]["disk"].clone());
             if levels == ["normal"; 3] { Ok(()) } else { Err(format!("{levels:?}")) }
@@ -394,7 +392,7 @@ fn dynamodb_items_streams_and_tables_are_deleted_when_every_disk_is_full() {
     // Two items are left, and the full disks cut the records of the others to a megabyte.
     wait_for_bytes(&cluster, 600_000..1_800_000);
     client.call("DeleteTable", json!({"TableName": "things"})).expect("delete the table");
-    cluster.quorate().args(["dynamodb", "trim-stream", "things", "--yes", "--admin", "ops"]).run().expect_code(0);
+    cluster.as_app("dynamodb trim-stream things --yes --admin ops").expect_code(0);
     wait_for_bytes(&cluster, 0..100_000);
 }
 
@@ -402,9 +400,7 @@ fn dynamodb_items_streams_and_tables_are_deleted_when_every_disk_is_full() {
 #[ignore = "system"]
 fn compact_command_frees_the_obsolete_bytes_that_status_shows() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
-    (0..NAMES.len()).for_each(|node| cluster.start_node(node));
-    cluster.create_with(&["--partitions", "4"]).expect_code(0);
-    cluster.wait_all_ready();
+    cluster.launch_with(&["--partitions", "4"]);
     let compact = |cluster: &TestCluster, arguments: &[&str]| {
         cluster.quorate().args(["compact", "--admin", "ops", "--timeout", "2s"]).args(arguments).run()
     };
@@ -426,7 +422,7 @@ fn compact_command_frees_the_obsolete_bytes_that_status_shows() {
     wait_for_obsolete(&cluster, 1);
 
     compact(&cluster, &["n9"]).expect_code(1).expect_stderr(&["no member is named"]);
-    cluster.quorate().args(["compact", "--admin", "app"]).run().expect_code(8);
+    cluster.as_app("compact --admin app").expect_code(8);
     cluster.nodes[2].kill();
     let nodes = &compact(&cluster, &["--json"]).expect_code(1).json()["nodes"];
     assert_eq!(values(&nodes[0]["reclaimed_bytes"]), Some(1), "{nodes}");

@@ -14,9 +14,9 @@ use crate::full_disk::SmallDisk;
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::{change, cluster_command, progress};
 use crate::resource_faults::{load_shim, set_rule};
-use crate::snapshots::StopOnDrop;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::flood::StopOnDrop;
 use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::strict_workload::StrictWorkload;
 use crate::support::workload::address;
@@ -356,10 +356,8 @@ fn lost_site_and_partition_in_halves_start_no_move() {
     /// The duration of each fault, once it is noticed: `heal_after` and two polls.
     const FAULT_DURATION: Duration = Duration::from_secs(11);
     let mut cluster = ProxiedCluster::prepare();
-    (0..4).for_each(|node| cluster.start_node(node));
     let zones = ["n1=a", "n2=a", "n3=b", "n4=c"].map(|zone| ["--zone", zone]);
-    cluster.create_with_nodes(4, zones.as_flattened()).expect_code(0);
-    cluster.wait_ready(&[0, 1, 2, 3]);
+    cluster.launch_first(4, zones.as_flattened());
     cluster_command(&cluster, &["set", "heal_after=5s"]).expect_code(0);
     let peers = ProxiedCluster::peers(&[0, 1, 2, 3]);
     for (split, guard) in [(3, "partitions would be in fewer zones"), (2, "fewer than 3 nodes would remain")] {

@@ -79,7 +79,7 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
         if found == ["alive"; 4] { Ok(()) } else { Err(format!("{found:?}")) }
     });
     wait_for("all hints are delivered", || {
-        let pending: f64 = cluster.http_clients().iter().map(|http| http.metric("quorate_hints_pending")).sum();
+        let pending = cluster.total("quorate_hints_pending");
         if pending == 0.0 { Ok(()) } else { Err(format!("{pending} hints")) }
     });
     let delivered = sum(&cluster, &[0, 1, 2], "quorate_hints_delivered_total");
@@ -116,7 +116,7 @@ fn key_hints_survive_a_crash_and_repair_a_restarted_node_without_anti_entropy() 
     cluster.nodes[2].terminate();
     write(&cluster.http(0), 0..100, &mut BTreeMap::new());
     wait_for_pending(&cluster, 100.0);
-    let export = cluster.quorate().args(["export"]).run().expect_code(0);
+    let export = cluster.as_app("export").expect_code(0);
     assert!(!export.stderr.contains("hint"), "{}", export.stderr);
 
     cluster.kill_and_restart(0);
@@ -143,7 +143,7 @@ fn export_with_a_node_down_warns_about_pending_hints() {
     cluster.nodes[4].kill();
     wait_for("the export warns about hints", || {
         write(&cluster.http(0), 0..50, &mut BTreeMap::new());
-        let output = cluster.quorate().args(["export"]).run().expect_code(0);
+        let output = cluster.as_app("export").expect_code(0);
         let is_complete = output.item_lines().len() == 50;
         if is_complete && output.stderr.contains("warning: fallback nodes held") { Ok(()) } else { Err(output.stderr) }
     });

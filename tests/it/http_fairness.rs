@@ -10,7 +10,7 @@ use quorate_bench::cluster::PortBlock;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, path_string};
-use crate::support::command::{CliCommand, shell};
+use crate::support::command::shell;
 use crate::support::flood::Flood;
 use crate::support::http::item_path;
 use crate::support::process::{Process, Signal};
@@ -97,9 +97,7 @@ fn make_table_files(process: &mut Process, token: Option<&str>, address: SocketA
 fn idle_connections_do_not_exhaust_the_open_file_limit() {
     let mut cluster = TestCluster::prepare(ClusterOptions::DEFAULT_RING);
     cluster.nodes[0].limit_files(OPEN_FILES_LIMIT);
-    (0..3).for_each(|node| cluster.start_node(node));
-    cluster.create().expect_code(0);
-    cluster.wait_all_ready();
+    cluster.launch_with(&[]);
     let connections = open_idle_connections(cluster.ports.http(0));
     let elsewhere = cluster.ports.http(1);
     make_table_files(&mut cluster.nodes[0], Some(TOKEN), elsewhere);
@@ -158,10 +156,8 @@ fn tls_put_succeeds_despite_a_thousand_stalled_handshakes() {
     let mut cluster = prepare(ClusterOptions::SMALL);
     let listen = cluster.ports.http(5);
     let config = format!("{}[http.data]\nlisten = \"{listen}\"\n", cluster.config(0));
-    std::fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
-    (0..3).for_each(|node| cluster.start_node(node));
-    cluster.create().expect_code(0);
-    cluster.wait_all_ready();
+    cluster.write_config(0, config);
+    cluster.launch_with(&[]);
     let connections = open_idle_connections(listen);
     let certs = path_string(&cluster.path("certs"));
     let line = format!(
@@ -212,9 +208,7 @@ fn stalled_uploads_do_not_block_other_writes() {
     }
     drop(stopped);
     // An incomplete upload is not stored.
-    let absent =
-        CliCommand::new().current_dir(&cluster.path("")).args(["--profile", "client.toml", "get", "--table", "flood"]);
-    absent.arg("0").run().expect_code(4);
+    cluster.as_app("get 0 --table flood").expect_code(4);
     wait_for("the HTTP API accepts large values again", || {
         put_with_timeout(address, &item_path("flood", "large"), &vec![7; BYTES])
     });

@@ -45,7 +45,6 @@ fn run_in_steps(nodes: &[HttpClient], method: &str, target: &str, body: &Json, c
 #[ignore = "system"]
 fn http_administers_tables_like_the_command_line() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    cluster.write_profile("admin.toml", "ops");
     access(&cluster, "grant owner admin table:carts");
     access(&cluster, "grant writer write table:carts");
     let writer = http_client(&cluster, "writer");
@@ -92,7 +91,7 @@ fn http_administers_tables_like_the_command_line() {
     assert_eq!(owner.get("/v1/kv/carts/ann").expect(200).body, b"b");
 
     let listed = nodes[2].get("/v1/tables").expect(200).json()["tables"].clone();
-    let by_cli = cluster.command("admin.toml").args(["table", "list", "--json"]).run().expect_code(0).json();
+    let by_cli = cluster.as_admin("table list --json").expect_code(0).json();
     assert_eq!(listed.as_object().expect("expected an object").len(), 1, "only readable tables are listed: {listed}");
     for (field, value) in
         [("conflicts", json!("lww")), ("ttl_ms", Json::Null), ("versions", json!(2)), ("changed_by", json!("owner"))]
@@ -107,7 +106,7 @@ fn http_administers_tables_like_the_command_line() {
     cluster.http(0).get("/v1/kv/private/k").expect(200);
 
     wait_for("the audit log has the actions", || {
-        let log = cluster.command("admin.toml").arg("audit").run().expect_code(0).text();
+        let log = cluster.as_admin("audit").expect_code(0).text();
         let entries = [
             "table.change  carts  denied",
             "table.set  carts conflicts=lww versions=2  ok",

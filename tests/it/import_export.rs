@@ -56,7 +56,7 @@ fn items(lines: &[u8]) -> BTreeMap<ItemAddress, Vec<String>> {
 
 /// Runs `quorate export` and returns the exported items.
 fn exported(cluster: &TestCluster) -> BTreeMap<ItemAddress, Vec<String>> {
-    items(&cluster.quorate().args(["export"]).run().expect_code(0).stdout)
+    items(&cluster.as_app("export").expect_code(0).stdout)
 }
 
 /// Asserts that two sets of items are equal. A failure lists the first addresses that differ.
@@ -83,11 +83,11 @@ fn debian_packages_round_trip_through_import_and_export() {
     assert_same_items(&exported(&cluster), &expected);
 
     // Export a single table to a file.
-    cluster.quorate().args(["put", "other", "1"]).run().expect_code(0);
-    cluster.quorate().args(["export", "--table", "dpkg", "--output", "out.jsonl"]).run().expect_code(0);
+    cluster.as_app("put other 1").expect_code(0);
+    cluster.as_app("export --table dpkg --output out.jsonl").expect_code(0);
     assert_same_items(&items(&std::fs::read(cluster.path("out.jsonl")).expect("read the export")), &expected);
     // Importing the export skips every item, because all of them exist.
-    let again = cluster.quorate().args(["import", "out.jsonl"]).run().expect_code(0);
+    let again = cluster.as_app("import out.jsonl").expect_code(0);
     again.expect_stderr(&["0 stored", &format!("{} skipped", expected.len())]);
     assert_eq!(exported(&cluster).len(), expected.len() + 1);
 }
@@ -98,14 +98,14 @@ fn debian_packages_round_trip_through_import_and_export() {
 fn second_import_restores_a_deleted_item() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let lines = "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"2\"}\n";
-    std::fs::write(cluster.path("two.jsonl"), lines).expect("write the file");
+    cluster.write("two.jsonl", lines);
     let quorate = || cluster.quorate();
     let import = |existing: &str| quorate().args(["import", "two.jsonl", "--existing", existing]).run().expect_code(0);
-    let assert_present = || assert_eq!(quorate().args(["get", "b"]).run().expect_code(0).text(), "2");
+    let assert_present = || assert_eq!(cluster.as_app("get b").expect_code(0).text(), "2");
     import("skip").expect_stderr(&["2 stored"]);
     for (existing, summary) in [("replace", "2 stored, 0 skipped"), ("skip", "1 stored, 1 skipped")] {
-        quorate().args(["delete", "b"]).run().expect_code(0);
-        quorate().args(["get", "b"]).run().expect_code(4);
+        cluster.as_app("delete b").expect_code(0);
+        cluster.as_app("get b").expect_code(4);
         let output = import(existing).expect_stderr(&[summary, "0 stored by an earlier run, 0 errors"]);
         println!("--existing {existing}: {}", output.stderr);
         assert_present();
@@ -196,9 +196,7 @@ fn killed_import_resumes_without_duplicates() {
 #[ignore = "system"]
 fn restore_keeps_write_times_and_table_settings() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    cluster.write_profile("admin.toml", "ops");
-    let admin = |line: &str| cluster.command("admin.toml").args(line.split(' ')).run();
-    let run = |line: &str| admin(line).expect_code(0);
+    let run = |line: &str| cluster.as_admin(line).expect_code(0);
     run("table create default --ttl 1h");
     run("table create empty --conflicts lww --versions 3");
     // The old cell and the old attribute take their time from their write, whereas the new ones carry their own.
@@ -217,12 +215,12 @@ fn restore_keeps_write_times_and_table_settings() {
         (["row get row", "record get ann"].map(|line| run(line).text()), tables, written_at)
     };
     let before = read();
-    std::fs::write(cluster.path("all.jsonl.part"), "left by an earlier export").expect("write the file");
+    cluster.write("all.jsonl.part", "left by an earlier export");
     run("export --output all.jsonl");
     run("table drop default --yes");
     run("table drop empty --yes");
     run("access grant app write table:*");
-    let import_as_client = cluster.quorate().args(["import", "all.jsonl"]).run();
+    let import_as_client = cluster.as_app("import all.jsonl");
     run("import all.jsonl");
     assert_eq!(read(), before);
     import_as_client.expect_code(8).expect_stderr(&["nothing was imported", "administrator"]);
@@ -230,7 +228,7 @@ fn restore_keeps_write_times_and_table_settings() {
     assert_eq!(mode & 0o777, 0o600);
 
     run("table set empty --versions 2");
-    admin("import all.jsonl").expect_code(1).expect_stderr(&["table empty", "differ", "--skip-settings"]);
+    cluster.as_admin("import all.jsonl").expect_code(1).expect_stderr(&["table empty", "differ", "--skip-settings"]);
     run("import all.jsonl --skip-settings");
 }
 
@@ -242,8 +240,8 @@ fn piped_export_is_imported_only_if_it_is_intact() {
     let sibling = |n| format!(r#"{{"key":"k","value":"v{n}","context":"c","written_at":"2020-01-01T00:00:00Z"}}"#);
     let siblings: Vec<String> = (0..70).map(sibling).collect();
     import("/dev/stdin", &siblings.join("\n")).expect_code(0).expect_stderr(&["70 stored, 0 skipped"]);
-    let export = cluster.quorate().arg("export").run().expect_code(0).text();
-    cluster.quorate().args(["delete", "k"]).run().expect_code(0);
+    let export = cluster.as_app("export").expect_code(0).text();
+    cluster.as_app("delete k").expect_code(0);
 
     let truncated: String = export.split_inclusive('\n').take(30).collect();
     for (input, reason) in [(&*truncated, "truncated"), (&export.replace("v69", "v96"), "checksum"), ("", "empty")] {
@@ -262,7 +260,7 @@ fn future_write_times_are_replaced_in_their_order() {
     let input = [2300, 2020, 2200].map(line).join("\n");
     let import = cluster.quorate().args(["import", "-"]).stdin(input.as_bytes()).run();
     import.expect_code(0).expect_stderr(&["3 stored", "replaced 2 write times"]);
-    let lines = cluster.quorate().arg("export").run().expect_code(0).item_lines();
+    let lines = cluster.as_app("export").expect_code(0).item_lines();
     let mut versions: Vec<Json> = lines.iter().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     versions.retain(|version| version["key"] == "k");
     versions.sort_by_key(|version| (version["written_at"].to_string(), version["write_counter"].as_u64()));

@@ -1,18 +1,15 @@
 //! Get, put and delete behave identically through the command line, HTTP and the Rust client, with one shard and with
 //! three.
 
-use std::fs;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use quorate_client::{Client, Versions};
-use quorate_protocol::types::Address;
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::http::item_path;
+use crate::support::workload::address;
 
 /// A test cluster with access through the command line, HTTP and the Rust client.
 struct Interfaces {
@@ -24,10 +21,6 @@ struct Interfaces {
 /// The table that the command line uses without `--table`.
 const TABLE: &str = "default";
 
-fn address(key: &str) -> Address {
-    Address::new(TABLE.into(), Bytes::copy_from_slice(key.as_bytes()), "".into()).expect("a valid key")
-}
-
 impl Interfaces {
     fn start(options: ClusterOptions) -> Self {
         let (cluster, runtime) = (TestCluster::start(options), runtime());
@@ -36,7 +29,7 @@ impl Interfaces {
     }
 
     fn read(&self, key: &str) -> Versions {
-        self.runtime.block_on(self.client.get(address(key)).send()).expect("the read succeeds")
+        self.runtime.block_on(self.client.get(address(TABLE, key)).send()).expect("the read succeeds")
     }
 
     /// Returns the sorted values of an item, and asserts that all three interfaces agree on them.
@@ -89,7 +82,7 @@ fn interfaces_agree(options: ClusterOptions) {
                 assert!(response.json()["stored"]["primaries"].as_u64() >= Some(2), "{response}");
             }
             _ => {
-                let put = interfaces.client.put(address(&name), value(key)).send();
+                let put = interfaces.client.put(address(TABLE, &name), value(key)).send();
                 let written = interfaces.runtime.block_on(put).expect("the write succeeds");
                 assert!(written.stored.primaries() >= 2, "{written:?}");
             }
@@ -114,31 +107,31 @@ fn command_line_http_and_client_agree_with_three_shards() {
 fn concurrent_writers_make_siblings(options: ClusterOptions) {
     let interfaces = Interfaces::start(options);
     let quorate = || interfaces.cluster.quorate();
-    quorate().args(["put", "cart", "bread"]).run().expect_code(0);
+    interfaces.cluster.as_app("put cart bread").expect_code(0);
     let context = interfaces.context("cart");
     // Two clients write with the same context, through different interfaces.
     quorate().args(["put", "cart", "bread, milk", "--context", &context]).run().expect_code(0);
     interfaces.cluster.http(1).put(&item_path(TABLE, "cart"), Some(&context), b"bread, eggs").expect(200);
     assert_eq!(interfaces.values("cart"), [&b"bread, eggs"[..], b"bread, milk"], "exactly two siblings");
 
-    let both = quorate().args(["get", "cart"]).run().expect_code(3);
+    let both = interfaces.cluster.as_app("get cart").expect_code(3);
     assert!(both.text().contains("bread, milk") && both.text().contains("bread, eggs"), "{both}");
     let choices = interfaces.cluster.http(2).get(&item_path(TABLE, "cart")).expect(300);
     assert_eq!(choices.header("quorate-versions"), Some("2"), "{choices}");
 
     // A write whose context covers both siblings replaces them.
     let context = interfaces.read("cart").context;
-    let put = interfaces.client.put(address("cart"), "bread, milk, eggs").context(&context).send();
+    let put = interfaces.client.put(address(TABLE, "cart"), "bread, milk, eggs").context(&context).send();
     let written = interfaces.runtime.block_on(put).expect("the write succeeds");
     assert_eq!(written.versions, 1, "{written:?}");
     assert_eq!(interfaces.values("cart"), [b"bread, milk, eggs"]);
-    quorate().args(["get", "cart"]).run().expect_code(0);
+    interfaces.cluster.as_app("get cart").expect_code(0);
     // Each interface can add a sibling explicitly.
-    quorate().args(["put", "cart", "wine", "--sibling"]).run().expect_code(0);
+    interfaces.cluster.as_app("put cart wine --sibling").expect_code(0);
     interfaces.cluster.http(1).put(&format!("{}?sibling=true", item_path(TABLE, "cart")), None, b"beer").expect(200);
     interfaces
         .runtime
-        .block_on(interfaces.client.put(address("cart"), "water").sibling().send())
+        .block_on(interfaces.client.put(address(TABLE, "cart"), "water").sibling().send())
         .expect("the write succeeds");
     assert_eq!(interfaces.values("cart").len(), 4);
 }
@@ -152,7 +145,7 @@ fn put_without_context_overwrites_the_previous_value() {
     for value in ["a", "b"] {
         quorate().args(["put", "greeting", value]).run().expect_code(0);
     }
-    assert_eq!(quorate().args(["get", "greeting"]).run().expect_code(0).text(), "b");
+    assert_eq!(interfaces.cluster.as_app("get greeting").expect_code(0).text(), "b");
     for node in 0..3 {
         let value = format!("by n{}", node + 1);
         interfaces.cluster.http(node).put(&item_path(TABLE, "greeting"), None, value.as_bytes()).expect(200);
@@ -160,7 +153,7 @@ fn put_without_context_overwrites_the_previous_value() {
     }
     let written = interfaces
         .runtime
-        .block_on(interfaces.client.put(address("greeting"), "by the client").send())
+        .block_on(interfaces.client.put(address(TABLE, "greeting"), "by the client").send())
         .expect("the write succeeds");
     assert_eq!(written.versions, 1, "{written:?}");
     assert_eq!(interfaces.values("greeting"), [b"by the client"]);
@@ -169,7 +162,7 @@ fn put_without_context_overwrites_the_previous_value() {
 #[test]
 fn commands_print_the_context_only_on_request() {
     let interfaces = Interfaces::start(ClusterOptions::MULTI_SHARD);
-    let run = |line: &str| interfaces.cluster.quorate().args(line.split(' ')).run().expect_code(0);
+    let run = |line: &str| interfaces.cluster.as_app(line).expect_code(0);
     for line in ["put k v --ttl 1h", "get k", "delete k", "set add s v"] {
         assert_eq!(run(line).stderr, "", "{line}");
         let output = run(&format!("{line} --print-context"));
@@ -208,14 +201,14 @@ fn writes_with_same_context_become_siblings_with_three_shards() {
 fn delete_removes_only_observed_versions() {
     let interfaces = Interfaces::start(ClusterOptions::MULTI_SHARD);
     let quorate = || interfaces.cluster.quorate();
-    quorate().args(["get", "never"]).run().expect_code(4);
+    interfaces.cluster.as_app("get never").expect_code(4);
     interfaces.cluster.http(0).get(&item_path(TABLE, "never")).expect_error(404, "not_found", &[]);
 
     // Without a context, a delete removes the versions that a read quorum has.
-    quorate().args(["put", "one", "1"]).run().expect_code(0);
-    quorate().args(["delete", "one"]).run().expect_code(0);
+    interfaces.cluster.as_app("put one 1").expect_code(0);
+    interfaces.cluster.as_app("delete one").expect_code(0);
     assert!(interfaces.values("one").is_empty());
-    let gone = quorate().args(["get", "one"]).run().expect_code(4);
+    let gone = interfaces.cluster.as_app("get one").expect_code(4);
     assert!(gone.stdout.is_empty(), "{gone}");
     let gone = interfaces.cluster.http(1).get(&item_path(TABLE, "one")).expect_error(404, "not_found", &["deleted"]);
     // A write with the tombstone's context leaves a single version.
@@ -223,7 +216,7 @@ fn delete_removes_only_observed_versions() {
     assert_eq!(interfaces.values("one"), [b"again"]);
 
     // With a context, a delete removes only the covered versions and keeps later writes.
-    quorate().args(["put", "two", "old"]).run().expect_code(0);
+    interfaces.cluster.as_app("put two old").expect_code(0);
     let context = interfaces.context("two");
     quorate().args(["put", "two", "new", "--context", &context]).run().expect_code(0);
     quorate().args(["delete", "two", "--context", &context]).run().expect_code(0);
@@ -239,28 +232,28 @@ fn command_line_accepts_valid_arguments_and_rejects_invalid_ones() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let quorate = || cluster.quorate();
     let binary: Vec<u8> = (0..=255).cycle().take(200_000).collect();
-    fs::write(cluster.path("value.bin"), &binary).expect("write the file");
-    quorate().args(["put", "file", "@value.bin"]).run().expect_code(0);
-    assert!(quorate().args(["get", "file"]).run().expect_code(0).stdout == binary, "@FILE reads the file");
+    cluster.write("value.bin", &binary);
+    cluster.as_app("put file @value.bin").expect_code(0);
+    assert!(cluster.as_app("get file").expect_code(0).stdout == binary, "@FILE reads the file");
     quorate().args(["put", "input", "-"]).stdin(&binary).run().expect_code(0);
-    assert!(quorate().args(["get", "input"]).run().expect_code(0).stdout == binary, "- reads standard input");
+    assert!(cluster.as_app("get input").expect_code(0).stdout == binary, "- reads standard input");
     quorate().args(["put", "empty", ""]).run().expect_code(0);
-    assert!(quorate().args(["get", "empty"]).run().expect_code(0).stdout.is_empty());
+    assert!(cluster.as_app("get empty").expect_code(0).stdout.is_empty());
 
     let row = ["--table", "rows", "--sort", "2024"];
     quorate().args(["put", "file", "a row"]).args(row).run().expect_code(0);
     assert_eq!(quorate().args(["get", "file", "-r", "3", "--strict"]).args(row).run().expect_code(0).text(), "a row");
     cluster.http(1).get("/v1/kv/rows/file/2024").expect(200);
-    quorate().args(["get", "file", "--table", "rows"]).run().expect_code(4);
+    cluster.as_app("get file --table rows").expect_code(4);
 
-    let written = quorate().args(["put", "json", "1", "-w", "3", "--strict", "--json"]).run().expect_code(0).json();
+    let written = cluster.as_app("put json 1 -w 3 --strict --json").expect_code(0).json();
     assert_eq!(written["stored"]["primaries"], 3, "{written}");
     assert_eq!(written["versions"], 1, "{written}");
     // A retry with the same write ID is idempotent.
     let id = written["write_id"].as_str().expect("a write ID").to_owned();
     let again = quorate().args(["put", "json", "1", "--write-id", &id, "--json"]).run().expect_code(0).json();
     assert_eq!((&again["dot"], &again["versions"]), (&written["dot"], &written["versions"]), "{again}");
-    let read = quorate().args(["get", "json", "--json"]).run().expect_code(0).json();
+    let read = cluster.as_app("get json --json").expect_code(0).json();
     assert_eq!(values_of(&read), [b"1"]);
 
     for bad in [
@@ -280,10 +273,10 @@ fn command_line_accepts_valid_arguments_and_rejects_invalid_ones() {
         assert!(!output.stderr.is_empty() && output.stdout.is_empty(), "{output}");
     }
     // None of the invalid commands wrote anything.
-    quorate().args(["get", "key"]).run().expect_code(4);
+    cluster.as_app("get key").expect_code(4);
     // Only the cluster knows N, so W > N is not caught by argument parsing.
-    quorate().args(["put", "key", "value", "-w", "5"]).run().expect_stderr(&["5", "3"]);
-    let status = quorate().args(["status"]).run().expect_code(0);
+    cluster.as_app("put key value -w 5").expect_stderr(&["5", "3"]);
+    let status = cluster.as_app("status").expect_code(0);
     for name in crate::support::cluster::NAMES {
         assert!(status.text().contains(name), "{status}");
     }

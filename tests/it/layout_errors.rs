@@ -1,36 +1,22 @@
 //! Cluster changes that are paused, undone, rejected or blocked: the messages and the recovery steps.
 
 use std::fs;
-use std::time::Duration;
 
-use crate::rebalance::{change, cluster_command, progress};
+use crate::rebalance::{REBALANCE_TIMEOUT, change, cluster_command, progress, wait_until_done};
 use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::CliCommand;
 use crate::support::http::item_path;
 use crate::{wait_for, wait_for_within};
-
-/// Deadline for moving nearly empty partitions on a busy machine, including a one-minute wait for an unresponsive node.
-const REBALANCE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Prepares five nodes, and starts a cluster of the first three.
 fn three_of_five() -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
-    (0..3).for_each(|node| cluster.start_node(node));
-    cluster.create_with_nodes(3, &[]).expect_code(0);
-    cluster.wait_ready(&[0, 1, 2]);
+    cluster.launch_first(3, &[]);
     cluster
 }
 
 /// Returns the `NAME=ADDRESS` value of `--add` for `node`.
 fn add_argument(cluster: &TestCluster, node: usize) -> String {
     format!("n{}={}", node + 1, cluster.address(node))
-}
-
-fn wait_until_done(cluster: &TestCluster) {
-    wait_for_within(REBALANCE_TIMEOUT, "all replicas are in place", || {
-        let now = progress(cluster);
-        if now["done"] == true { Ok(()) } else { Err(now.to_string().chars().take(900).collect()) }
-    });
 }
 
 /// `cluster undo` does not resume a paused change, and a removal is not done until the node has left.
@@ -59,7 +45,7 @@ fn node_of_another_cluster_is_added_after_its_disk_was_emptied() {
     cluster.start_node(3);
     let fourth = add_argument(&cluster, 3);
     let create = ["cluster", "create", &fourth, "--admin-dir", "certs", "--admin", "ops", "--timeout", "30s"];
-    CliCommand::new().current_dir(&cluster.path("")).args(create).run().expect_code(0);
+    cluster.without_profile().args(create).run().expect_code(0);
     let rejected = cluster_command(&cluster, &["change", "--add", &fourth]).expect_code(1);
     rejected.expect_stderr(&["nothing was changed", "belongs to another cluster", "empty its data directory"]);
     assert!(progress(&cluster)["layout"].as_str().is_some_and(|layout| layout.starts_with("1-")));

@@ -95,11 +95,10 @@ fn node_that_loses_its_directory_saves_its_writes_and_stops() {
 #[ignore = "system"]
 fn deletions_by_rocksdb_and_of_unneeded_files_stop_no_node() {
     let mut node = SingleNode::start();
-    node.cluster.write_profile("admin.toml", "ops");
     node.shell("rm n1/rocksdb/LOG*");
     for _ in 0..3 {
         assert!(node.put());
-        node.cluster.command("admin.toml").args(["compact", "n1"]).run().expect_code(0);
+        node.cluster.as_admin("compact n1").expect_code(0);
     }
     node.cluster.nodes[0].stop_cleanly();
 }

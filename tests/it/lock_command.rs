@@ -29,7 +29,7 @@ fn lock_passes_on_the_token_input_signals_and_exit_code() {
     assert!([token(), token()].is_sorted_by(|first, second| first < second));
     assert_eq!(run(&cluster, &["job"], "cat; exit 42").expect_code(42).text(), "input");
     run(&cluster, &["job"], "kill -9 $$").expect_code(137);
-    cluster.quorate().args(["lock", "job", "--", "./missing"]).run().expect_code(127).expect_stderr(&["./missing"]);
+    cluster.as_app("lock job -- ./missing").expect_code(127).expect_stderr(&["./missing"]);
     run(&cluster, &["job", "--table", "plain"], "true").expect_code(2).expect_stderr(&[".cas"]);
     run(&cluster, &["job", "--lease", "1ms"], "true").expect_code(2).expect_stderr(&["invalid lease"]);
     // The command leaves a child behind, and in the second case also kills its supervisor.
@@ -54,7 +54,7 @@ fn lock_passes_on_the_token_input_signals_and_exit_code() {
         if log.contains("warned") { Ok(()) } else { Err(log) }
     });
 
-    let read_queue = || cluster.quorate().args(["get", "job", "--table", "locks.cas"]).run();
+    let read_queue = || cluster.as_app("get job --table locks.cas");
     let mut waiter = start(&cluster, &["job"], "true");
     wait_for("the waiter is in the queue", || {
         let queue = read_queue().text();

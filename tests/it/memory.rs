@@ -15,7 +15,6 @@ use serde_json::json;
 
 use crate::access_web::{access, add_token, s3_client};
 use crate::http_fairness::raise_open_files_limit;
-use crate::overload::shard_address;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::raw_frames::{RawConnection, frame};
@@ -144,10 +143,8 @@ fn start(options: ClusterOptions, memory: usize) -> (TestCluster, Vec<Principal>
     raise_open_files_limit();
     let mut cluster = TestCluster::prepare(options);
     cluster.enable_dynamodb();
-    let s3 = cluster.s3_address(0).to_string();
+    cluster.enable_s3(0);
     let node = &mut cluster.nodes[0];
-    node.set_env("QUORATE_S3_LISTEN", s3);
-    node.set_env("QUORATE_S3_TLS", "off");
     for (name, divisor) in [("MEMORY", 1), ("BLOCK_CACHE", 4), ("ITEM_CACHE", 32), ("WRITE_BUFFERS", 16)] {
         node.set_env(format!("QUORATE_STORAGE_{name}"), format!("{} MiB", memory / MIB / divisor));
     }
@@ -242,7 +239,7 @@ fn node_with_one_gibibyte_stays_within_it_under_hostile_load() {
         for (kind, _) in requests[0].iter().enumerate() {
             scope.spawn(move || flood(end, |turn| requests[turn % PRINCIPALS][kind].send(SEND_TIMEOUT)));
         }
-        let address = shard_address(&cluster, 0);
+        let address = cluster.shard_address(0);
         for credentials in ["app", "ops"].map(|name| cluster.credentials(name)) {
             scope.spawn(move || flood_quic(end, &credentials, address));
         }

@@ -1,6 +1,5 @@
 //! The object store, including node crashes, undecodable manifests and garbage collection.
 
-use std::fs;
 use std::sync::Mutex;
 
 use bytes::Bytes;
@@ -12,9 +11,8 @@ use quorate_protocol::wire::{Body as _, Kind, UpdateRequest};
 use serde_json::json;
 
 use crate::access_web::{s3_client, start_cluster};
-use crate::clock_skew::set_clock;
-use crate::formats::admin;
-use crate::overload::shard_address;
+use crate::clock_skew::restart_with_clocks;
+use crate::support::backup::random_bytes;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::objects::{parse_path, split_content, upload};
 use crate::support::raw_frames::{RawConnection, frame};
@@ -22,23 +20,13 @@ use crate::{wait_for, wait_for_slowly};
 
 pub(crate) const MIB: usize = 1 << 20;
 
-/// Returns pseudorandom bytes that are determined by `seed`.
-fn content(bytes: usize, seed: u64) -> Bytes {
-    let mut state = seed | 1;
-    let mut next = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 32).to_be_bytes()
-    };
-    (0..bytes.div_ceil(8)).flat_map(|_| next()).take(bytes).collect::<Vec<u8>>().into()
-}
-
 #[test]
 #[ignore = "system"]
 fn upload_and_download_each_survive_a_node_crash() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
-    let (runtime, original) = (runtime(), content(48 * MIB + 7, 1));
+    let (runtime, original) = (runtime(), random_bytes(1, 48 * MIB + 7));
     let client = cluster.client(&runtime);
-    cluster.put_object("photos/cat", &content(5 * MIB, 2)).expect("upload the object");
+    cluster.put_object("photos/cat", &random_bytes(2, 5 * MIB)).expect("upload the object");
 
     // Kill a node when the upload has consumed half of its input.
     let shared = Mutex::new(&mut cluster);
@@ -84,9 +72,8 @@ fn undecodable_manifest_is_skipped_counted_logged_and_deleted() {
         let id = WriteId::of_caller(1, Hlc::at(wall_clock_now()));
         let update = UpdateRequest::new(address, id, Condition::None, Change::put(Bytes::from("no manifest")));
         let mut connection =
-            RawConnection::connect(&cluster.credentials("app"), shard_address(&cluster, 0)).await.unwrap();
-        connection.send(&frame(Kind::Update, 1, update.to_body())).await;
-        let reply = connection.next().await.unwrap();
+            RawConnection::connect(&cluster.credentials("app"), cluster.shard_address(0)).await.unwrap();
+        let reply = connection.call(&frame(Kind::Update, 1, update.to_body())).await.unwrap();
         assert_eq!(reply.kind(), Some(Kind::UpdateReply), "{reply:?}");
     });
     assert!(!send("GET", "/photos", 200).contains("junk"));
@@ -108,15 +95,11 @@ fn undecodable_manifest_is_skipped_counted_logged_and_deleted() {
 fn object_tables_reject_plain_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let needles = &["quorate.objects.cas is reserved for object storage"];
-    cluster.quorate().args(["put", "photos", "x", "--table", "quorate.objects.cas"]).run().expect_stderr(needles);
-    cluster
-        .quorate()
-        .args(["delete", "photos", "--sort=cat", "--table=quorate.objects.cas"])
-        .run()
-        .expect_stderr(needles);
+    cluster.as_app("put photos x --table quorate.objects.cas").expect_stderr(needles);
+    cluster.as_app("delete photos --sort=cat --table=quorate.objects.cas").expect_stderr(needles);
     let rejected = cluster.http(0).request("PUT", "/v1/kv/quorate.objects.cas/photos/cat", &[], b"x").expect(400);
     assert!(rejected.to_string().contains(needles[0]), "{rejected}");
-    cluster.quorate().args(["get", "photos", "--table", "quorate.objects.cas"]).run().expect_code(4);
+    cluster.as_app("get photos --table quorate.objects.cas").expect_code(4);
 }
 
 /// Returns the number of object chunks in the cluster.
@@ -134,20 +117,15 @@ pub(crate) fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -
 #[ignore = "system"]
 fn chunks_of_a_replaced_object_are_garbage_collected() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
-    let (runtime, new) = (runtime(), content(3 * MIB, 6));
-    for original in [&content(5 * MIB, 5), &new] {
+    let (runtime, new) = (runtime(), random_bytes(6, 3 * MIB));
+    for original in [&random_bytes(5, 5 * MIB), &new] {
         cluster.put_object("photos/cat", original).expect("upload the object");
     }
     assert_eq!(count_chunks(&cluster.client(&runtime), &runtime), Ok(8));
     // A scan lists tombstones until they are purged.
-    admin(&cluster, "cluster set purge_after=3s --allow-repeated-writes").run().expect_code(0);
+    cluster.as_admin("cluster set purge_after=3s --allow-repeated-writes").expect_code(0);
     // Advance all clocks by two hours.
-    for node in 0..3 {
-        cluster.nodes[node].kill();
-        set_clock(&mut cluster, node, 7_200);
-        cluster.start_node(node);
-    }
-    cluster.wait_all_ready();
+    restart_with_clocks(&mut cluster, 7_200);
     let client = cluster.client(&runtime);
     wait_for_slowly("the chunks of the old object are deleted", || match count_chunks(&client, &runtime)? {
         3 => Ok(()),
@@ -164,11 +142,11 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
         }
     });
     wait_for("the list of tables has the bucket's size", || {
-        let list = admin(&cluster, "table list --json").run().expect_code(0).json();
+        let list = cluster.as_admin("table list --json").expect_code(0).json();
         let is_listed = list["buckets"] == json!({"photos": {"items": 1, "bytes": new.len()}});
         if is_listed { Ok(()) } else { Err(list.to_string()) }
     });
-    assert!(admin(&cluster, "table list").run().expect_code(0).text().contains("bucket:photos"));
+    assert!(cluster.as_admin("table list").expect_code(0).text().contains("bucket:photos"));
     let size = format!(">{}<", quorate_report::units::bytes(new.len() as u64));
     for http in cluster.http_clients() {
         wait_for("the console of every node has the bucket's size", || {
@@ -182,13 +160,13 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
 #[ignore = "system"]
 fn export_omits_and_import_refuses_the_object_tables() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
+    let run = |line: &str| cluster.as_app(line);
     cluster.put_object("photos/cat", b"cat").expect("upload the object");
     let exported = run("export").expect_code(0).expect_stderr(&["objects in 1 bucket", "quorate backup"]);
     assert_eq!(exported.item_lines(), [""; 0]);
     run("export --table quorate.objects.cas").expect_code(1).expect_stderr(&["quorate backup"]);
     let line = r#"{"table":"quorate.objects.cas","key":"photos","sort":"cat","value":"x"}"#;
-    fs::write(cluster.path("all.jsonl"), line).expect("write the file");
+    cluster.write("all.jsonl", line);
     run("import all.jsonl --existing replace").expect_code(1).expect_stderr(&["reserved for object storage"]);
     assert_eq!(cluster.get_object("photos/cat").expect("read the object"), b"cat");
     run("table drop quorate.objects.cas --yes --admin ops")

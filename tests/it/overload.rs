@@ -6,13 +6,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_client::wall_clock_now;
 use quorate_pki::Credentials;
-use quorate_protocol::register::{Change, Condition, ReceiptKey};
+use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::ring::LayoutId;
-use quorate_protocol::types::{Address, Consistency, Expiry, PartitionId, WriteId};
-use quorate_protocol::version::checksum;
+use quorate_protocol::types::{Consistency, PartitionId, WriteId};
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
-    WriteMode, WritePurpose, decode_control,
+    Body, FailureCode, Frame, GetRequest, Header, Kind, RangeRequest, ScanRequest, UpdateRequest,
 };
 use tokio::runtime::Runtime;
 
@@ -20,7 +18,8 @@ use crate::access_web::{access, http_client};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::item_path;
 use crate::support::process::Signal;
-use crate::support::raw_frames::{RawConnection, frame};
+use crate::support::raw_frames::{RawConnection, failure_of, frame, put_request};
+use crate::support::workload::address;
 use crate::wait_for;
 
 const MIB: u64 = 1024 * 1024;
@@ -35,47 +34,19 @@ const REQUEST_BYTES_MAX: u64 = (128 + 128 + 128) * MIB;
 /// Memory for the configured write buffers and block cache, for sessions, and for allocator overhead.
 const OTHER_BYTES_MAX: u64 = (64 + 32 + 96) * MIB;
 
-fn address(key: &str) -> Address {
-    let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-    Address::new(bytes("flood"), bytes(key), Bytes::new()).expect("a valid key")
-}
-
-fn frame_of(kind: Kind, correlation: u64, budget_ms: u32, body: Vec<u8>) -> Frame {
-    Frame::new(Header::new(kind, correlation, budget_ms, LayoutId::default()), body.into())
+fn frame_of(kind: Kind, correlation: u64, budget_ms: u32, body: Bytes) -> Frame {
+    Frame::new(Header::new(kind, correlation, budget_ms, LayoutId::default()), body)
 }
 
 fn get(correlation: u64, key: &str) -> Frame {
-    let mut body = Vec::new();
-    GetRequest { address: address(key), consistency: Consistency::strict(1) }.encode(&mut body);
-    frame_of(Kind::Get, correlation, 10_000, body)
+    let request = GetRequest { address: address("flood", key), consistency: Consistency::strict(1) };
+    frame_of(Kind::Get, correlation, 10_000, request.to_body())
 }
 
 fn put(correlation: u64, budget_ms: u32, key: &str, value: Vec<u8>) -> Frame {
-    let (address, write_id, value) = (address(key), WriteId::new(u128::from(correlation) + 1), Bytes::from(value));
-    let checksum = checksum(&address, write_id, false, &value);
-    let mut body = Vec::new();
-    PutRequest {
-        address,
-        write_id,
-        mode: WriteMode::Put,
-        consistency: Consistency::strict(2),
-        token: Bytes::new(),
-        checksum,
-        value,
-        expires_at: Expiry::NEVER,
-        preserved_time: None,
-    }
-    .encode(&mut body);
-    frame_of(Kind::Put, correlation, budget_ms, body)
-}
-
-fn failure_of(frame: &Frame) -> Option<Failure> {
-    (frame.kind() == Some(Kind::Error)).then(|| decode_control(&frame.body, "error").expect("decode the error"))
-}
-
-pub(crate) fn shard_address(cluster: &TestCluster, node: usize) -> std::net::SocketAddr {
-    let control = cluster.ports.control(node);
-    (control.ip(), control.port() + 1).into()
+    let write_id = WriteId::new(u128::from(correlation) + 1);
+    let request = put_request(address("flood", key), write_id, value.into(), Consistency::strict(2));
+    frame_of(Kind::Put, correlation, budget_ms, request.to_body())
 }
 
 fn clients(
@@ -90,6 +61,12 @@ fn clients(
     (0..count).map(connect).collect()
 }
 
+/// Asserts that the resident memory of a node, which was `before` bytes, has stayed below `limit`.
+fn assert_below(limit: u64, before: u64, resident: u64) {
+    eprintln!("resident: {} MiB before, {} MiB under load, limit {} MiB", before / MIB, resident / MIB, limit / MIB);
+    assert!(resident < limit, "resident memory grew from {before} to {resident} bytes; the limit is {limit}");
+}
+
 #[test]
 #[ignore = "system"]
 fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
@@ -97,7 +74,7 @@ fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
     let runtime = Runtime::new().expect("create a runtime");
     let (http, app) = (cluster.http(0), cluster.credentials("app"));
     http.put(&item_path("flood", "large"), None, &vec![7; 900_000]).expect(200);
-    let at = shard_address(&cluster, 0);
+    let at = cluster.shard_address(0);
     let mut stalled = clients(&runtime, &app, at, STALLED_CLIENTS, 64 * 1024);
     let before = cluster.nodes[0].resident_bytes();
     for (number, client) in stalled.iter_mut().enumerate() {
@@ -109,26 +86,17 @@ fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
     let mut correlation = 0;
     let failure = wait_for("a read of a large value is rejected", || {
         correlation += 1;
-        runtime.block_on(well_behaved.send(&get(correlation, "large")));
-        let response = runtime.block_on(well_behaved.next())?;
+        let response = runtime.block_on(well_behaved.call(&get(correlation, "large")))?;
         failure_of(&response).ok_or_else(|| format!("{:?}", response.header))
     });
     assert_eq!(failure.code, FailureCode::Overloaded, "{failure}");
     assert!(failure.retry_after_ms > 0, "{failure}");
     let limit = before + STALLED_BYTES_MAX + OTHER_BYTES_MAX;
-    let resident = cluster.nodes[0].resident_bytes();
-    println!(
-        "resident: {} MiB before, {} MiB with {STALLED_CLIENTS} clients that read nothing, limit {} MiB",
-        before / MIB,
-        resident / MIB,
-        limit / MIB
-    );
-    assert!(resident < limit, "resident memory grew from {before} to {resident} bytes; the limit is {limit}");
+    assert_below(limit, before, cluster.nodes[0].resident_bytes());
     // A client with another certificate still receives large replies.
     let ops = cluster.credentials("ops");
     let mut other = runtime.block_on(RawConnection::connect(&ops, at)).expect("connect as an admin");
-    runtime.block_on(other.send(&get(1, "large")));
-    let response = runtime.block_on(other.next()).expect("receive a reply");
+    let response = runtime.block_on(other.call(&get(1, "large"))).expect("receive a reply");
     assert_eq!(response.kind(), Some(Kind::GetReply), "{:?}", failure_of(&response));
     // Small replies and replication between members are unaffected.
     http.put(&item_path("flood", "small"), None, b"small").expect(200);
@@ -137,8 +105,7 @@ fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
     drop(stalled);
     wait_for("large replies are sent again", || {
         correlation += 1;
-        runtime.block_on(well_behaved.send(&get(correlation, "large")));
-        let response = runtime.block_on(well_behaved.next())?;
+        let response = runtime.block_on(well_behaved.call(&get(correlation, "large")))?;
         if response.kind() == Some(Kind::GetReply) { Ok(()) } else { Err(format!("{:?}", failure_of(&response))) }
     });
 }
@@ -177,8 +144,7 @@ fn unread_replies_on_the_control_port_use_bounded_memory() {
     let mut replies = 0;
     let mut bytes = 0;
     wait_for("the node keeps replying to stats requests", || {
-        runtime.block_on(well_behaved.send(&stats(replies)));
-        let response = runtime.block_on(well_behaved.next())?;
+        let response = runtime.block_on(well_behaved.call(&stats(replies)))?;
         if response.kind() == Some(Kind::StatsReply) {
             (replies, bytes) = (replies + 1, response.body.len() as u64);
         }
@@ -188,17 +154,9 @@ fn unread_replies_on_the_control_port_use_bounded_memory() {
     });
     // QUIC's send and receive windows together exceed 1 MiB per session.
     let limit = before + CLIENT_BYTES_MAX + 2 * SESSIONS as u64 * MIB + OTHER_BYTES_MAX;
-    let resident = cluster.nodes[0].resident_bytes();
     let requested = requesters.len() as u64 * REQUESTS_PER_STREAM * bytes;
-    println!(
-        "resident: {} MiB before, {} MiB after requesting {} MiB of replies, limit {} MiB",
-        before / MIB,
-        resident / MIB,
-        requested / MIB,
-        limit / MIB
-    );
     assert!(before + requested > limit, "the load is too small to exceed the limit");
-    assert!(resident < limit, "resident memory grew from {before} to {resident} bytes; the limit is {limit}");
+    assert_below(limit, before, cluster.nodes[0].resident_bytes());
     cluster.http(0).put(&item_path("flood", "after"), None, b"small").expect(200);
 }
 
@@ -216,7 +174,7 @@ fn partial_frames_use_bounded_memory_and_time_out() {
     let app = cluster.credentials("app");
     let full_frame = put(7, 60_000, "never", vec![7; 8 * 1024 * 1024]).to_bytes();
     let before = cluster.nodes[0].resident_bytes();
-    let mut connections = clients(&runtime, &app, shard_address(&cluster, 0), SESSIONS, 1024 * 1024);
+    let mut connections = clients(&runtime, &app, cluster.shard_address(0), SESSIONS, 1024 * 1024);
     let mut streams = Vec::new();
     for conn in &mut connections {
         let connection = conn.connection.clone();
@@ -232,24 +190,16 @@ fn partial_frames_use_bounded_memory_and_time_out() {
             streams
         }));
     }
-    let resident = cluster.nodes[0].resident_bytes();
     let limit = before + CLIENT_BYTES_MAX + SESSIONS as u64 * MIB + OTHER_BYTES_MAX;
     let sent = (SESSIONS * STREAMS * full_frame.len()) as u64;
-    println!(
-        "resident: {} MiB before, {} MiB with {} MiB of unfinished values, limit {} MiB",
-        before / MIB,
-        resident / MIB,
-        sent / MIB,
-        limit / MIB
-    );
     assert!(before + sent > limit, "the load is too small to exceed the limit");
-    assert!(resident < limit, "resident memory grew from {before} to {resident} bytes; the limit is {limit}");
+    assert_below(limit, before, cluster.nodes[0].resident_bytes());
     // Other clients can still write large values.
     let ops = cluster.credentials("ops");
     let mut other =
-        runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("connect as an admin");
-    runtime.block_on(other.send(&put(1, 20_000, "complete", vec![7; 1_000_000])));
-    let response = runtime.block_on(other.next()).expect("receive a reply");
+        runtime.block_on(RawConnection::connect(&ops, cluster.shard_address(0))).expect("connect as an admin");
+    let response =
+        runtime.block_on(other.call(&put(1, 20_000, "complete", vec![7; 1_000_000]))).expect("receive a reply");
     assert_eq!(response.kind(), Some(Kind::PutReply), "{:?}", failure_of(&response));
     // A connection that holds a partial frame is closed with a timeout error.
     let reason = runtime.block_on(connections[0].closed());
@@ -264,7 +214,7 @@ fn flood_of_large_values_leaves_memory_bounded() {
     let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     let runtime = Runtime::new().expect("create a runtime");
     let (http, app) = (cluster.http(0), cluster.credentials("app"));
-    let mut writers = clients(&runtime, &app, shard_address(&cluster, 0), WRITERS, 1024 * 1024);
+    let mut writers = clients(&runtime, &app, cluster.shard_address(0), WRITERS, 1024 * 1024);
     let before = cluster.nodes[0].resident_bytes();
     let sending = writers.drain(..).enumerate().map(|(number, mut writer)| {
         runtime.spawn(async move {
@@ -288,8 +238,7 @@ fn flood_of_large_values_leaves_memory_bounded() {
         runtime.block_on(task).expect("join the task");
     }
     let limit = before + REQUEST_BYTES_MAX + WRITERS as u64 * 2 * MIB + OTHER_BYTES_MAX;
-    println!("resident: {} MiB before, {} MiB peak, limit {} MiB", before / MIB, peak / MIB, limit / MIB);
-    assert!(peak < limit, "resident memory grew from {before} to {peak} bytes; the limit is {limit}");
+    assert_below(limit, before, peak);
     http.put(&item_path("flood", "after"), None, b"after").expect(200);
     cluster.assert_running(&[0, 1, 2]);
 }
@@ -305,7 +254,7 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
     access(&cluster, "grant reports read table:flood");
     let reports = http_client(&cluster, "reports");
     http.put(&item_path("flood", "kept"), None, b"kept").expect(200);
-    let writers = clients(&runtime, &app, shard_address(&cluster, 0), 5, 1024 * 1024);
+    let writers = clients(&runtime, &app, cluster.shard_address(0), 5, 1024 * 1024);
     // With the other two nodes paused, no write reaches W = 2, so accepted writes stay in flight until their deadline.
     (1..3).for_each(|node| cluster.nodes[node].signal(Signal::STOP));
     let sending = (0..WRITERS).zip(writers).map(|(number, mut writer)| {
@@ -324,9 +273,8 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
     reports.get(&format!("{}?quorum=strict&r=1", item_path("flood", "kept"))).expect(200);
     let ops = cluster.credentials("ops");
     let mut other =
-        runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("connect as an admin");
-    runtime.block_on(other.send(&get(1, "kept")));
-    let response = runtime.block_on(other.next()).expect("receive a reply");
+        runtime.block_on(RawConnection::connect(&ops, cluster.shard_address(0))).expect("connect as an admin");
+    let response = runtime.block_on(other.call(&get(1, "kept"))).expect("receive a reply");
     assert_eq!(response.kind(), Some(Kind::GetReply), "{:?}", failure_of(&response));
     // The error names the client that exceeded its quota, and includes a retry delay.
     let rejected = writers.iter_mut().map(|writer| runtime.block_on(writer.next()).expect("receive a reply"));
@@ -352,7 +300,7 @@ fn requests_that_expire_in_the_queue_fail_without_effect() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("create a runtime");
     let app = cluster.credentials("app");
-    let at = shard_address(&cluster, 0);
+    let at = cluster.shard_address(0);
     let senders = (0..CLIENTS as u64).map(|client| {
         let app = app.clone();
         runtime.spawn(async move {
@@ -390,44 +338,36 @@ fn requests_that_expire_in_the_queue_fail_without_effect() {
     }
 }
 
-/// Regression test: the shard's slots for range reads went to the first requests, of whichever client.
 /// Builds a request of a principal from its correlation ID and its quorum.
 type Request = fn(u64, u8) -> Frame;
 
 fn range_request(correlation: u64, r: u8) -> Frame {
-    let request = RangeRequest { consistency: Consistency::strict(r), ..RangeRequest::from(address("key")) };
-    frame_of(Kind::Range, correlation, 60_000, request.to_body().into())
+    let request = RangeRequest { consistency: Consistency::strict(r), ..RangeRequest::from(address("flood", "key")) };
+    frame_of(Kind::Range, correlation, 60_000, request.to_body())
 }
 
 fn get_request(correlation: u64, r: u8) -> Frame {
-    let request = GetRequest { address: address(&correlation.to_string()), consistency: Consistency::strict(r) };
-    frame_of(Kind::Get, correlation, 60_000, request.to_body().into())
+    let request =
+        GetRequest { address: address("flood", &correlation.to_string()), consistency: Consistency::strict(r) };
+    frame_of(Kind::Get, correlation, 60_000, request.to_body())
 }
 
 fn scan_request(correlation: u64, _: u8) -> Frame {
     let partition = PartitionId::new(0);
     let request = ScanRequest { partition, limit: 1, table: "flood".into(), after: Bytes::new(), use_quorum: true };
-    frame_of(Kind::Scan, correlation, 60_000, request.to_body().into())
+    frame_of(Kind::Scan, correlation, 60_000, request.to_body())
 }
 
 /// Returns a write to a linearizable item, which is large if it belongs to the flood.
 fn update_request(correlation: u64, quorum: u8) -> Frame {
-    let mut request = UpdateRequest {
-        guessed_checksum: None,
-        address: Address::new("flood.cas".into(), format!("{quorum} {correlation}").into(), Bytes::new())
-            .expect("a valid key"),
-        write_id: WriteId::new(u128::from(wall_clock_now().as_millis()) << 80 | u128::from(correlation)),
-        checksum: 0,
-        condition: Condition::None,
-        change: Change::put(vec![7; if quorum == 3 { 512 << 10 } else { 32 }]),
-        revision_floor: None,
-        receipt_key: ReceiptKey::WriteId,
-        purpose: WritePurpose::Store,
-    };
-    request.checksum = request.expected_checksum();
-    frame_of(Kind::Update, correlation, 60_000, request.to_body().into())
+    let item = address("flood.cas", &format!("{quorum} {correlation}"));
+    let write_id = WriteId::new(u128::from(wall_clock_now().as_millis()) << 80 | u128::from(correlation));
+    let change = Change::put(vec![7; if quorum == 3 { 512 << 10 } else { 32 }]);
+    let request = UpdateRequest::new(item, write_id, Condition::None, change);
+    frame_of(Kind::Update, correlation, 60_000, request.to_body())
 }
 
+/// Regression test: the shard's slots for range reads went to the first requests, of whichever client.
 #[test]
 #[ignore = "system"]
 fn client_that_saturates_one_resource_leaves_room_for_others() {
@@ -438,7 +378,7 @@ fn client_that_saturates_one_resource_leaves_room_for_others() {
         let runtime = Runtime::new().expect("create a runtime");
         let [mut greedy, mut other] = ["app", "ops"].map(|name| {
             let credentials = cluster.credentials(name);
-            runtime.block_on(RawConnection::connect(&credentials, shard_address(&cluster, 0))).expect("connect")
+            runtime.block_on(RawConnection::connect(&credentials, cluster.shard_address(0))).expect("connect")
         });
         // While the other owners are paused, every request holds its slot.
         (1..3).for_each(|node| cluster.nodes[node].signal(Signal::STOP));

@@ -6,10 +6,10 @@ use quorate_client::wall_clock_now;
 use quorate_protocol::types::Hlc;
 
 use crate::objects::MIB;
-use crate::rebalance::{REBALANCE_TIMEOUT, change, progress};
+use crate::rebalance::{change, wait_until_done};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::workload::address;
-use crate::{wait_for, wait_for_within};
+use crate::wait_for;
 
 /// The number of values of 8 MiB that each of two owners accepts alone.
 const SIBLINGS: u8 = 5;
@@ -19,9 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[ignore = "soak"]
 fn item_of_80_mib_is_repaired_moved_and_read() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 4, ..ClusterOptions::SMALL });
-    (0..3).for_each(|node| cluster.start_node(node));
-    cluster.create_with_nodes(3, &["--set=value_bytes_max=8MiB"]).expect_code(0);
-    cluster.wait_ready(&[0, 1, 2]);
+    cluster.launch_first(3, &["--set=value_bytes_max=8MiB"]);
     let runtime = runtime();
     let item = address("big", "item");
     (0..3).for_each(|node| cluster.nodes[node].kill());
@@ -39,10 +37,7 @@ fn item_of_80_mib_is_repaired_moved_and_read() {
     cluster.wait_ready(&[0, 1, 2]);
 
     change(&cluster, &["--add", &format!("n4={}", cluster.address(3)), "--remove", "n3"]);
-    wait_for_within(REBALANCE_TIMEOUT, "the partitions have moved", || {
-        let now = progress(&cluster);
-        if now["done"] == true { Ok(()) } else { Err(now.to_string()) }
-    });
+    wait_until_done(&cluster);
     (0..2).for_each(|node| cluster.nodes[node].kill());
     let client = cluster.client(&runtime);
     let found = wait_for("the new owner returns the item", || {

@@ -1,6 +1,5 @@
 //! Tests of a client that reaches only the control port of a seed, under another port number.
 
-use std::fs;
 use std::net::SocketAddr;
 
 use quorate_client::{Client, ClientOptions, wall_clock_now};
@@ -24,9 +23,7 @@ fn client_behind_a_port_mapping() {
         NodePorts { real, advertised: SocketAddr::new(real.ip(), real.port() + 4), ports: 1 }
     });
     let _mapper = FaultProxy::start(&mappings);
-    (0..4).for_each(|node| cluster.start_node(node));
-    cluster.create_with(&["--partitions", "8"]).expect_code(0);
-    cluster.wait_all_ready();
+    cluster.launch_with(&["--partitions", "8"]);
     network.cut(&[ProxyPeer::Clients(0)], &[0, 1, 2, 3].map(ProxyPeer::Node));
 
     let runtime = runtime();
@@ -40,7 +37,7 @@ fn client_behind_a_port_mapping() {
         }
     };
     let tls = "certificate = \"certs/ops.crt\"\nkey = \"certs/ops.key\"\nca = \"certs/ca.crt\"\n";
-    fs::write(cluster.path("mapped.toml"), format!("nodes = [\"{}\"]\n{tls}", mappings[0].advertised)).unwrap();
+    cluster.write("mapped.toml", format!("nodes = [\"{}\"]\n{tls}", mappings[0].advertised));
     let mut watcher = Watcher::start(&cluster, "mapped.toml", "t");
     write_and_read(1);
     assert_eq!(watcher.wait_for_mirror(&cluster, "mapped.toml"), 40);

@@ -11,7 +11,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::{CliCommand, shell};
+use crate::support::command::shell;
 use crate::support::http::item_path;
 use crate::support::process::{PROGRAM, Process, Signal};
 use crate::wait_for;
@@ -136,9 +136,9 @@ fn unit_retries_every_error_that_can_pass() {
         ("certs/n1.", "certs/app.", 78),
         ("durability", "durabilty", 78),
     ] {
-        fs::write(cluster.path("n1.toml"), cluster.config(0).replace(text, replacement)).unwrap();
+        cluster.write_config(0, cluster.config(0).replace(text, replacement));
         let arguments = ["server", "--config", "n1.toml", "--detailed-exit-codes"];
-        CliCommand::new().current_dir(&cluster.path("")).args(arguments).run().expect_code(code);
+        cluster.without_profile().args(arguments).run().expect_code(code);
         assert!(!cluster.path("n1").exists(), "{replacement}");
     }
 }

@@ -21,6 +21,7 @@ use crate::dashboards::{dashboard, dashboards, expressions, grafana, panels, rea
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
 use crate::support::command::shell;
 use crate::support::dynamodb::DynamoDbClient;
+use crate::support::flood::StopOnDrop;
 use crate::support::http::{HttpClient, item_path};
 use crate::support::s3::S3Client;
 use crate::wait_for;
@@ -124,10 +125,7 @@ fn load(http_clients: &[HttpClient], s3: &S3Client, dynamodb: &DynamoDbClient, s
         200 => Ok(()),
         status => Err(format!("status {status}")),
     });
-    for round in 0_u64.. {
-        if stop.load(Ordering::Relaxed) {
-            return;
-        }
+    for round in (0..u64::MAX).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let http = &http_clients[usize::try_from(round).unwrap_or(0) % http_clients.len()];
         for table in ["carts", "orders"] {
             let path = item_path(table, &format!("key {}", round % 50));
@@ -193,12 +191,9 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
     let prometheus = Prometheus::start(&cluster);
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
         scope.spawn(|| load(&http_clients, &s3, &dynamodb[0], &stop));
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check_all_queries(&prometheus)));
-        stop.store(true, Ordering::Relaxed);
-        if let Err(panic) = result {
-            std::panic::resume_unwind(panic);
-        }
+        check_all_queries(&prometheus);
     });
     for http in &http_clients {
         let page = String::from_utf8(http.get("/metrics").expect(200).body).expect("text");
@@ -226,8 +221,7 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
 /// Starts three nodes, of which the first serves S3 too.
 pub(crate) fn start_with_all_apis() -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
-    let config = format!("{}\n[s3]\nlisten = \"{}\"\ntls = \"off\"\n", cluster.config(0), cluster.s3_address(0));
-    fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
+    cluster.write_config(0, cluster.config(0) + &cluster.s3_section(0));
     cluster.enable_dynamodb();
     cluster.launch();
     cluster

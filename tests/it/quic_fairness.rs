@@ -40,8 +40,7 @@ async fn connect_until_rejected(credentials: &Credentials, address: SocketAddr) 
 fn member_reconnects_while_a_client_exhausts_its_connection_quota() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = crate::support::cluster::runtime();
-    let control = cluster.ports.control(0);
-    let ports = [control, (control.ip(), control.port() + 1).into()];
+    let ports = cluster.quic_ports(0);
     let app = cluster.credentials("app");
     let groups = ports.map(|address| runtime.block_on(connect_until_rejected(&app, address)));
     println!("accepted {:?} connections from one client", groups.each_ref().map(|(accepted, _)| accepted.len()));
@@ -81,8 +80,7 @@ fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
     const PACKETS: usize = 5_000;
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = crate::support::cluster::runtime();
-    let control = cluster.ports.control(0);
-    let ports = [control, (control.ip(), control.port() + 1).into()];
+    let ports = cluster.quic_ports(0);
     let app = cluster.credentials("app");
     let packets = runtime.block_on(initial_packets(&app, PACKETS));
     let lines_before = cluster.nodes[0].log().lines().count();
@@ -93,8 +91,7 @@ fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
             let mut conn = runtime
                 .block_on(RawConnection::connect(&app, address))
                 .unwrap_or_else(|error| panic!("{number}: {error}"));
-            runtime.block_on(conn.send(&frame(Kind::Ping, 1, "")));
-            runtime.block_on(conn.next()).expect("receive a reply");
+            runtime.block_on(conn.call(&frame(Kind::Ping, 1, ""))).expect("receive a reply");
         }
     }
     // A restarted member can also connect.

@@ -2,16 +2,15 @@
 
 use std::time::{Instant, SystemTime};
 
-use bytes::Bytes;
 use quorate_model::objects::MANIFEST_BYTES_MIN;
 use quorate_model::registers::LEASE_RANGE;
-use quorate_protocol::types::Address;
 use serde_json::{Value as Json, json};
 
 use crate::support::backup::{Repository, Site, elements};
 use crate::support::cluster::runtime;
 use crate::support::http::{HttpClient, HttpResponse};
 use crate::support::s3::version_target;
+use crate::support::workload::address;
 use crate::{wait_for, wait_for_slowly};
 
 const KIB: usize = 1024;
@@ -46,10 +45,6 @@ fn wait_for_status(status: u16, send: impl Fn() -> HttpResponse) -> HttpResponse
         let response = send();
         if response.status == status { Ok(response) } else { Err(response.to_string()) }
     })
-}
-
-fn address(table: &'static str, key: &'static str) -> Address {
-    Address::new(table.into(), key.into(), Bytes::new()).expect("the address is valid")
 }
 
 #[test]

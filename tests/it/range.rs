@@ -7,15 +7,12 @@ use tokio::runtime::Runtime;
 
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::http::HttpClient;
+use crate::support::workload::address;
 
 const COUNT: usize = 250;
 
 fn sort(number: usize) -> String {
     format!("{number:04}")
-}
-
-fn first() -> Address {
-    Address::new("log".into(), "app".into(), "".into()).expect("a valid key")
 }
 
 /// Returns all sort keys that match `query`, reading page by page over HTTP.
@@ -39,7 +36,7 @@ fn list_via_http(http: &HttpClient, query: &str) -> Vec<String> {
 fn list_via_client(runtime: &Runtime, client: &Client, mut on_item: impl FnMut(usize)) -> Vec<String> {
     let (mut found, mut cursor) = (Vec::new(), None::<Cursor>);
     loop {
-        let range = client.range(first()).limit(1);
+        let range = client.range(address("log", "app")).limit(1);
         let range = if let Some(cursor) = &cursor { range.after(cursor) } else { range };
         let page = runtime.block_on(range.send()).expect("the range read succeeds");
         for item in page.items {
@@ -174,7 +171,7 @@ fn paginated_key_listing_returns_each_key_once() {
     let mut expected: Vec<String> = (5..60).map(|number| format!("app {number}")).collect();
     expected.sort_unstable();
     assert_eq!(found, expected);
-    cluster.quorate().args(["keys", "--table", "none"]).run().expect_code(4);
+    cluster.as_app("keys --table none").expect_code(4);
     keys(&["--after", "AWE"]).expect_code(2);
     for (target, needles) in [
         ("/v1/keys/log?limit=0", &["1 to 1000"][..]),

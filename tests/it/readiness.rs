@@ -74,9 +74,7 @@ fn node_is_not_ready_until_its_peers_have_connected_to_it() {
 #[ignore = "system"]
 fn zone_that_is_cut_off_is_not_ready() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 4, ..ClusterOptions::SMALL });
-    (0..4).for_each(|node| cluster.start_node(node));
-    cluster.create_with(&["--zone=n1=a", "--zone=n2=a", "--zone=n3=b", "--zone=n4=c"]).expect_code(0);
-    cluster.wait_all_ready();
+    cluster.launch_with(&["--zone=n1=a", "--zone=n2=a", "--zone=n3=b", "--zone=n4=c"]);
     (2..4).for_each(|node| cluster.nodes[node].kill());
     wait_for_readyz(&cluster.http(0), "no partition has a quorum of 2").expect(503);
     cluster.start_node(2);
@@ -130,7 +128,7 @@ fn rolling_restart_that_waits_for_readyz_fails_no_request() {
             cluster.nodes[node].start();
             wait_for_readyz(&cluster.http(node), "ready\n").expect(200);
             *backend.write().unwrap() = Some(cluster.http(node));
-            cluster.quorate().args("add 0-0 1 --table t.cas".split(' ')).run().expect_code(0);
+            cluster.as_app("add 0-0 1 --table t.cas").expect_code(0);
             added.fetch_add(1, Ordering::Relaxed);
         }
     });

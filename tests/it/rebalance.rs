@@ -18,9 +18,9 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::{CliCommand, CommandOutput};
+use crate::support::command::CommandOutput;
 use crate::support::workload::address;
-use crate::{wait_for, wait_for_within};
+use crate::{SLOW_POLL_INTERVAL, wait_for, wait_for_within};
 
 /// Number of items written before the first cluster change.
 pub(crate) const ITEMS: usize = 200_000;
@@ -44,7 +44,7 @@ pub(crate) fn value(key: &str) -> Vec<u8> {
 pub(crate) fn cluster_command(cluster: &TestCluster, arguments: &[&str]) -> CommandOutput {
     let member = cluster.address(0).to_string();
     let admin = ["--member", &member, "--admin-dir", "certs", "--admin", "ops"];
-    CliCommand::new().current_dir(&cluster.path("")).arg("cluster").args(arguments).args(admin).run()
+    cluster.without_profile().arg("cluster").args(arguments).args(admin).run()
 }
 
 /// Plans a cluster change and commits that plan.
@@ -60,6 +60,18 @@ pub(crate) fn change(cluster: &TestCluster, change_args: &[&str]) {
 
 pub(crate) fn progress(cluster: &TestCluster) -> Json {
     cluster_command(cluster, &["progress", "--json"]).json()
+}
+
+/// Waits until `cluster progress` reports that all replicas are in place.
+pub(crate) fn wait_until_done(cluster: &TestCluster) {
+    wait_for_within(REBALANCE_TIMEOUT, "all replicas are in place", || {
+        let now = progress(cluster);
+        if now["done"] == true {
+            return Ok(());
+        }
+        std::thread::sleep(SLOW_POLL_INTERVAL);
+        Err(now.to_string().chars().take(900).collect())
+    });
 }
 
 /// Waits until at least one partition move has started.
@@ -178,9 +190,7 @@ fn cluster_with_more_data_grows_and_shrinks_despite_crashes() {
 
 fn grow_and_shrink(items: usize) {
     let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
-    (0..3).for_each(|node| cluster.start_node(node));
-    cluster.create_with_nodes(3, &[]).expect_code(0);
-    cluster.wait_ready(&[0, 1, 2]);
+    cluster.launch_first(3, &[]);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("create a runtime");
     let client = cluster.client(&runtime);

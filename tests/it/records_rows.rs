@@ -13,7 +13,7 @@ use quorate_protocol::types::Address;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::fault_proxy::ProxyPeer;
 use crate::support::proxied_cluster::ProxiedCluster;
-use crate::support::workload::{EAST, SIDES, WEST};
+use crate::support::workload::{EAST, SIDES, WEST, address};
 use crate::wait_for;
 
 /// Number of carts, enough to involve every owner and to include carts with no owner on one side of the network
@@ -21,7 +21,7 @@ use crate::wait_for;
 const CARTS: usize = 24;
 
 fn cart(number: usize) -> Address {
-    Address::new("carts".into(), format!("ann {number}").into(), "".into()).expect("a valid key")
+    address("carts", &format!("ann {number}"))
 }
 
 async fn read_cart(client: &Client, number: usize) -> Result<serde_json::Value, String> {
@@ -75,7 +75,7 @@ fn record_updates_from_both_sides_of_a_network_partition_merge() {
         });
     }
     wait_for("all hints are delivered", || {
-        let pending: f64 = cluster.http_clients().iter().map(|http| http.metric("quorate_hints_pending")).sum();
+        let pending = cluster.total("quorate_hints_pending");
         if pending < 1.0 { Ok(()) } else { Err(format!("{pending} hints")) }
     });
     // The next update merges the siblings into one value.
@@ -116,7 +116,7 @@ fn record_commands_update_attributes_and_reject_plain_values() {
     for arguments in [&["get", "plain"][..], &["set", "plain", "a=b"], &["unset", "plain", "a"]] {
         record(arguments).expect_code(1).expect_stderr(&["the item is not a record", "under other keys"]);
     }
-    assert_eq!(cluster.quorate().args(["get", "plain"]).run().expect_code(0).text(), "not a record");
+    assert_eq!(cluster.as_app("get plain").expect_code(0).text(), "not a record");
 }
 
 /// Path of Debian's package database.
@@ -325,7 +325,7 @@ fn http_and_command_line_share_rows_and_records() {
     cluster.http(0).get("/v1/row/sensors/roof/Heat").expect_error(400, "bad_input", &["invalid column family name"]);
 
     http(0, "PATCH", "/v1/record/default/ann", r#"{"set": {"bread": "2", "milk": "1 l"}}"#);
-    cluster.quorate().args(["record", "unset", "ann", "milk"]).run().expect_code(0);
+    cluster.as_app("record unset ann milk").expect_code(0);
     assert_eq!(http(1, "GET", "/v1/record/default/ann", ""), serde_json::json!({"attributes": {"bread": "2"}}));
 }
 

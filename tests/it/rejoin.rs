@@ -4,13 +4,12 @@
 use std::fs;
 
 use quorate_client::AdminClient;
-use quorate_pki::Role;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::ring::{Member, Removal, RemovedBy, RingParameters, Roster};
+use quorate_protocol::ring::{Removal, RemovedBy, RingParameters, Roster};
 use quorate_protocol::wire::ClusterSpec;
 
-use crate::formats::admin;
+use crate::formats::{call, member};
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
@@ -22,18 +21,9 @@ const QUARANTINE_ENDED: &str = "the quarantine after the rejoin has ended";
 /// Starts `nodes` empty nodes, of which the first `seeds` are the seeds of all.
 fn start_with_seeds(nodes: usize, seeds: usize) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes, ..ClusterOptions::SMALL });
-    let seeds: Vec<String> = (0..seeds).map(|node| cluster.address(node).to_string()).collect();
-    for node in 0..nodes {
-        cluster.nodes[node].set_env("QUORATE_SEEDS", seeds.join(","));
-        cluster.start_node(node);
-    }
+    cluster.set_seeds(seeds);
+    (0..nodes).for_each(|node| cluster.start_node(node));
     cluster
-}
-
-fn member(cluster: &TestCluster, node: usize) -> Member {
-    let name = format!("n{}", node + 1);
-    let Role::Node(id) = cluster.credentials(&name).identity().role else { panic!("{name} is not a node") };
-    Member { id, name, zone: String::new(), weight: 1, address: cluster.address(node).into() }
 }
 
 /// Sends only `node` the request to create a cluster, which has four partitions and a fixed hash seed.
@@ -44,13 +34,10 @@ pub(crate) fn create_on(cluster: &TestCluster, node: usize, members: &[usize], r
 const OTHER_RING: RingParameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 1 };
 
 fn create_with_ring(cluster: &TestCluster, node: usize, members: &[usize], parameters: RingParameters) {
-    let admin = cluster.credentials("ops");
+    let id = cluster.credentials("ops").cluster();
     let roster = Roster::new(members.iter().map(|node| member(cluster, *node)).collect()).expect("the members differ");
-    let spec = ClusterSpec::initial(admin.cluster(), roster, parameters, [7; 16]).expect("the parameters are valid");
-    let request = async {
-        AdminClient::connect(&admin, cluster.address(node), DEADLINE).await?.create(&spec, FormatLevel::LATEST).await
-    };
-    runtime().block_on(request).expect("the node accepts the cluster");
+    let spec = ClusterSpec::initial(id, roster, parameters, [7; 16]).expect("the parameters are valid");
+    call(cluster, node, async |admin| admin.create(&spec, FormatLevel::LATEST).await).expect("the node accepts it");
 }
 
 pub(crate) fn restart_empty(cluster: &mut TestCluster, node: usize) {
@@ -122,12 +109,12 @@ fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.wait_all_ready();
 
-    let status = admin(&cluster, "status").run().expect_code(1).text();
+    let status = cluster.as_admin("status").expect_code(1).text();
     assert!(status.contains("majority loss") && status.contains("`quorate cluster accept-loss`"), "{status}");
     cluster.kill_and_restart(0);
     cluster.wait_all_ready();
     assert!(cluster.http(0).metric("quorate_majority_loss_partitions") > 0.0);
-    let shown = admin(&cluster, "cluster accept-loss").run().expect_code(1).expect_stderr(&["--yes"]).text();
+    let shown = cluster.as_admin("cluster accept-loss").expect_code(1).expect_stderr(&["--yes"]).text();
     assert!(shown.contains(": majority loss (reported by n1"), "{shown}");
     for http in cluster.http_clients() {
         let response = http.get(ITEM);
@@ -137,10 +124,10 @@ fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
 
     // The two emptied nodes cannot confirm the survivor to each other.
     assert!(!cluster.nodes[1].log().contains(QUARANTINE_ENDED), "{}", cluster.nodes[1].log());
-    admin(&cluster, "cluster accept-loss --yes").run().expect_code(0);
+    cluster.as_admin("cluster accept-loss --yes").expect_code(0);
     cluster.nodes[1].wait_for_log(QUARANTINE_ENDED);
     assert_eq!(wait_for_ok(&cluster, "GET"), b"old");
-    admin(&cluster, "status").run().expect_code(0);
+    cluster.as_admin("status").expect_code(0);
 }
 
 /// With a replication factor of 1, a node that joined through its seed would stay unverified forever.
@@ -162,7 +149,7 @@ fn seed_admits_neither_a_new_node_nor_a_second_process_nor_a_removed_one() {
     cluster.wait_ready(&[0, 1, 2]);
     wait_for_readyz(&cluster.http(3), "is not a cluster member");
 
-    fs::write(cluster.path("n4.toml"), cluster.config(3).replace("certs/n4", "certs/n3")).unwrap();
+    cluster.write_config(3, cluster.config(3).replace("certs/n4", "certs/n3"));
     restart_empty(&mut cluster, 3);
     wait_for_readyz(&cluster.http(3), "is already connected");
 
@@ -222,7 +209,7 @@ fn concurrent_layout_does_not_readmit_a_removed_node() {
         });
     }
     let control = cluster.address(0);
-    for port in [control, (control.ip(), control.port() + 1).into()] {
+    for port in cluster.quic_ports(0) {
         let refusal = runtime.block_on(RawConnection::connect(&cluster.credentials("n3"), port)).err();
         assert!(refusal.as_ref().is_some_and(|message| message.contains("no longer a member")), "{refusal:?}");
     }
@@ -237,7 +224,7 @@ fn concurrent_layout_does_not_readmit_a_removed_node() {
     assert!(grants.contains("app") && !grants.contains("eve"), "{grants}");
 
     cluster.nodes[2].kill();
-    cluster.quorate().args(["put", "--table", "t", "k", "v"]).run().expect_code(0);
+    cluster.as_app("put --table t k v").expect_code(0);
     change(&cluster, &["--timeout", "2s"]);
     assert_eq!(cluster.status(0)["nodes"].as_array().unwrap().len(), 2);
 }
@@ -253,12 +240,12 @@ fn only_an_administrator_ends_a_quarantine_with_one_source() {
     restart_empty(&mut cluster, 0);
     cluster.nodes[0].wait_for_log("quarantined until");
     create_on(&cluster, 2, &[0, 2], 3);
-    let refused = admin(&cluster, "cluster accept-loss").run();
+    let refused = cluster.as_admin("cluster accept-loss");
     assert!(!refused.stderr.contains("ends the quarantine"), "{refused}");
     assert!(!cluster.nodes[0].log().contains(QUARANTINE_ENDED));
     assert_eq!(cluster.status(2)["replicas"], 3, "the forged layout has spread");
 
-    admin(&cluster, &format!("cluster accept-loss --yes --member {}", cluster.address(1))).run();
+    cluster.as_admin(&format!("cluster accept-loss --yes --member {}", cluster.address(1)));
     cluster.nodes[0].wait_for_log(QUARANTINE_ENDED);
 }
 
@@ -272,8 +259,8 @@ fn two_members_survive_successive_lost_disks_with_accept_loss() {
     for node in 0..2 {
         restart_empty(&mut cluster, node);
         cluster.wait_all_ready();
-        admin(&cluster, "cluster accept-loss").run().expect_code(1).expect_stderr(&["ends the quarantine", "--yes"]);
-        admin(&cluster, "cluster accept-loss --yes").run().expect_code(0);
+        cluster.as_admin("cluster accept-loss").expect_code(1).expect_stderr(&["ends the quarantine", "--yes"]);
+        cluster.as_admin("cluster accept-loss --yes").expect_code(0);
         cluster.nodes[node].wait_for_log(QUARANTINE_ENDED);
     }
     assert_eq!(cluster.http(0).get("/v1/kv/t/k").expect(200).body, b"kept");
@@ -307,7 +294,7 @@ fn status_names_the_node_that_rejoined_with_forged_ring_parameters() {
     cluster.nodes[1].kill();
     create_with_ring(&cluster, 2, &[0, 2], OTHER_RING);
     let cause = format!("has rejoined through node {}, whose ring parameters are forged", member(&cluster, 1).id);
-    let status = admin(&cluster, "status --json").run().json()["findings"].to_string();
+    let status = cluster.as_admin("status --json").json()["findings"].to_string();
     assert!(status.contains(&cause), "{status}");
     assert!(status.contains("keep the data of all others") && !status.contains("belongs to"), "{status}");
 }

@@ -13,12 +13,11 @@ use serde_json::{Value as Json, json};
 
 use crate::access_web::{access, s3_client};
 use crate::clock_skew::set_clock;
-use crate::formats::admin;
 use crate::resource_faults::{load_shim, set_rule};
-use crate::snapshots::StopOnDrop;
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, path_string};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::fault_proxy::{FaultProxy, LinkFault, NodePorts, ProxyPeer};
+use crate::support::fault_proxy::{LinkFault, ProxyPeer};
+use crate::support::flood::StopOnDrop;
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
 use crate::{wait_for, wait_for_slowly};
@@ -64,7 +63,7 @@ fn distinct(number: u64) -> String {
 /// Waits until `status` has findings of this kind, all with the `expected` texts, and blames no other cause.
 fn wait_for_finding(cluster: &TestCluster, kind: FindingKind, expected: &[&str]) {
     wait_for_slowly(kind.as_str(), || {
-        let status = admin(cluster, "status --json --timeout 1s").run().json();
+        let status = cluster.as_admin("status --json --timeout 1s").json();
         let summaries = |kind: FindingKind| -> Vec<String> {
             let findings = status["findings"].as_array().expect("status lists findings").iter();
             findings
@@ -81,7 +80,7 @@ fn wait_for_finding(cluster: &TestCluster, kind: FindingKind, expected: &[&str])
 /// Waits until `quorate trace` with these arguments lists a request that `is_wanted`, and returns it.
 fn wait_for_trace(cluster: &TestCluster, arguments: &str, is_wanted: impl Fn(&Json) -> bool) -> Json {
     wait_for_slowly("the request is on record", || {
-        let output = admin(cluster, &format!("trace {arguments} --json")).run().expect_code(0).json();
+        let output = cluster.as_admin(&format!("trace {arguments} --json")).expect_code(0).json();
         let mut traces = output["requests"].as_array().expect("trace lists requests").iter();
         traces.find(|trace| is_wanted(trace)).cloned().ok_or_else(|| output.to_string())
     })
@@ -132,8 +131,7 @@ fn drill_paused_peer() {
 #[ignore = "system"]
 fn drill_lossy_link() {
     let mut cluster = TestCluster::prepare(ClusterOptions { proxy_port_offset: 5, ..SMALL });
-    let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 2 };
-    let network = FaultProxy::start(&[0, 1, 2].map(ports));
+    let network = cluster.start_proxy();
     let clients = launch(&mut cluster);
     network.set_fault(
         ProxyPeer::Node(0),
@@ -153,13 +151,13 @@ fn drill_hot_key() {
     let id = |number| if number % 3 == 0 { distinct(number) } else { "best\u{1b}seller".to_owned() };
     under_load(&clients, id, || {
         wait_for_slowly("the key is the busiest", || {
-            let text = admin(&cluster, "top --keys").run().expect_code(0).text();
+            let text = cluster.as_admin("top --keys").expect_code(0).text();
             let first = text.lines().skip_while(|line| !line.starts_with("TABLE")).nth(1).unwrap_or_default();
             let is_named = first.starts_with("dynamodb:orders") && first.contains(r"best\x1bseller");
             if is_named { Ok(()) } else { Err(text) }
         });
     });
-    cluster.quorate().args(["top", "--keys"]).run().expect_stderr(&["administrator"]);
+    cluster.as_app("top --keys").expect_stderr(&["administrator"]);
 }
 
 #[test]
@@ -167,7 +165,7 @@ fn drill_hot_key() {
 fn drill_exhausted_quota() {
     let mut cluster = TestCluster::prepare(SMALL);
     let clients = launch(&mut cluster);
-    admin(&cluster, "quota set principal:shop 5").run().expect_code(0);
+    cluster.as_admin("quota set principal:shop 5").expect_code(0);
     under_load(&clients, distinct, || {
         let trace = wait_for_trace(&cluster, "--failed", |trace| trace["principal"] == "client shop");
         assert!(trace["reason"].to_string().contains("quota") && trace["operation"] == "PutItem", "{trace}");
@@ -192,12 +190,8 @@ fn drill_wrong_clock() {
 fn start_logging_node() -> (TestCluster, DynamoDbClient) {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, partitions: 2, ..SMALL });
     let access_log = path_string(&cluster.path("access.log"));
-    let config = format!(
-        "{}[s3]\nlisten = \"{}\"\ntls = \"off\"\n[log]\nslow_requests = \"1ms\"\naccess_file = \"{access_log}\"\n",
-        cluster.config(0),
-        cluster.s3_address(0)
-    );
-    fs::write(cluster.path("n1.toml"), config).expect("failed to write the config");
+    let log = format!("[log]\nslow_requests = \"1ms\"\naccess_file = \"{access_log}\"\n");
+    cluster.write_config(0, cluster.config(0) + &cluster.s3_section(0) + &log);
     let client = launch(&mut cluster).remove(0);
     (cluster, client)
 }
@@ -249,7 +243,7 @@ fn every_api_has_records_without_values_or_secrets() {
     for (api, resource) in [("quic", "default"), ("http", "carts"), ("dynamodb", "orders"), ("s3", "photos")] {
         assert!(lines.iter().any(|line| line["api"] == api && line["resource"] == resource), "{api}: {access_log}");
     }
-    let traces = admin(&cluster, "trace --limit 100 --json").run().expect_code(0).text();
+    let traces = cluster.as_admin("trace --limit 100 --json").expect_code(0).text();
     assert!(traces.contains("InvalidSignatureException"), "{traces}");
     for text in [access_log, traces, cluster.nodes[0].log()] {
         for secret in [CANARY, TOKEN, &dynamodb.secret, signature] {
@@ -277,7 +271,7 @@ fn only_authorized_requests_report_on_a_table_in_any_api() {
     s3_client(&cluster, "app").request("PUT", "/orders", None, b"").expect(200);
     access(&cluster, "grant owner write table:orders bucket:orders dynamodb:orders");
     for kind in ["table", "bucket", "dynamodb"] {
-        admin(&cluster, &format!("quota set {kind}:orders 1KiB")).run().expect_code(0);
+        cluster.as_admin(&format!("quota set {kind}:orders 1KiB")).expect_code(0);
     }
     send("owner", "orders", None);
     cluster.quorate().args(["put", "k", &"a".repeat(2_000), "--table", "orders"]).run().expect_code(1);
@@ -296,7 +290,7 @@ fn only_authorized_requests_report_on_a_table_in_any_api() {
     }
     wait_for_trace(&cluster, "--limit 100", |trace| trace["api"] == "dynamodb" && trace["resource"] == "made-up");
     assert!(!before.is_empty() && errors("orders") == before && errors("made-up").is_empty(), "{:#?}", errors(""));
-    let traces = admin(&cluster, "trace --failed --limit 100 --json").run().json();
+    let traces = cluster.as_admin("trace --failed --limit 100 --json").json();
     let mut requests = traces["requests"].as_array().unwrap().iter();
     assert!(!requests.any(|trace| trace["principal"] == "client eve" && is_over_quota(trace)), "{traces}");
 }
@@ -318,7 +312,7 @@ fn tenant_with_thousands_of_tables_hides_no_other() {
         dynamodb.call("PutItem", put(&number.to_string(), "")).unwrap();
     }
     wait_for_slowly("the list is exact", || {
-        let list = admin(&cluster, "table list --json").run().expect_code(0).json();
+        let list = cluster.as_admin("table list --json").expect_code(0).json();
         let is_exact = list["tables"]["zebras"]["items"] == 20 && list["dynamodb"].get("orders").is_some();
         let tables = list["tables"].as_object().unwrap();
         assert!(tables.keys().all(|name| !name.starts_with("quorate.")), "internal tables are listed");

@@ -159,7 +159,7 @@ impl Scenario {
         }
         cluster.launch();
         // A repeated write must not add a sibling.
-        cluster.quorate().args(["table", "create", "carts", "--conflicts", "lww"]).run().expect_code(0);
+        cluster.as_app("table create carts --conflicts lww").expect_code(0);
         Self { cluster, disk, fault, nodes }
     }
 
@@ -240,7 +240,7 @@ impl Scenario {
 
     /// Checks the findings and the probes of the affected nodes.
     fn check_reaction(&self, reaction: Reaction) -> Result<(), String> {
-        let status = self.cluster.quorate().args(["status", "--check", "--json"]).run();
+        let status = self.cluster.as_app("status --check --json");
         let findings = status.json()["findings"].as_array().cloned().unwrap_or_default();
         let count = |kind: &str, text: &str| {
             findings
@@ -373,7 +373,7 @@ fn start_with_small_write_buffers() -> TestCluster {
     load_shim(&mut cluster);
     cluster.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_STORAGE_WRITE_BUFFERS", "16 MiB"));
     cluster.launch();
-    cluster.quorate().args(["table", "create", "t", "--conflicts", "lww"]).run().expect_code(0);
+    cluster.as_app("table create t --conflicts lww").expect_code(0);
     cluster
 }
 
@@ -398,7 +398,7 @@ fn write_stall_is_named_and_takes_out_only_a_minority() {
 
     stall_writes(&cluster, 1, "hang write .sst");
     wait_for_slowly("both stalls are named", || {
-        let status = cluster.quorate().args(["status"]).run().text();
+        let status = cluster.as_app("status").text();
         check(status.matches("RocksDB has stalled writes").count() == 2 && !status.contains("not responded"), status)
     });
     for node in 0..2 {
@@ -417,7 +417,7 @@ fn write_stall_is_named_and_takes_out_only_a_minority() {
 
     (0..2).for_each(|node| set_rule(&cluster, node, None));
     wait_for_slowly("the stalls end", || {
-        let status = cluster.quorate().args(["status", "--check"]).run();
+        let status = cluster.as_app("status --check");
         check(status.code == Some(0), status)
     });
 }

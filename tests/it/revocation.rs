@@ -7,7 +7,7 @@ use quorate_protocol::access::AccessPolicy;
 
 use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::{CommandOutput, shell};
+use crate::support::command::shell;
 use crate::support::process::Signal;
 use crate::support::raw_frames::RawConnection;
 use crate::support::s3::S3Client;
@@ -16,18 +16,15 @@ use crate::{DEADLINE, wait_for};
 /// Starts a cluster of one node, with `settings` appended to its configuration.
 fn start(settings: impl FnOnce(&TestCluster) -> String) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, partitions: 4, ..ClusterOptions::SMALL });
-    fs::write(cluster.path("n1.toml"), cluster.config(0) + &settings(&cluster))
-        .expect("failed to write the configuration");
-    cluster.start_node(0);
-    cluster.create().expect_code(0);
-    cluster.wait_all_ready();
+    cluster.write_config(0, cluster.config(0) + &settings(&cluster));
+    cluster.launch_with(&[]);
     cluster
 }
 
 #[test]
 #[ignore = "system"]
 fn access_key_is_refused_once_it_has_expired() {
-    let cluster = start(|ports| format!("[s3]\nlisten = \"{}\"\ntls = \"off\"\n", ports.s3_address(0)));
+    let cluster = start(|cluster| cluster.s3_section(0));
     let list_buckets = |key| S3Client::new(cluster.s3_address(0), key).request("GET", "/", None, b"");
     let [valid, expiring] = ["1h", "1ms"]
         .map(|lifetime| cluster.access(&format!("key add app --json --expires {lifetime}")).expect_code(0).json());
@@ -38,17 +35,12 @@ fn access_key_is_refused_once_it_has_expired() {
     });
     assert!(cluster.access("key list --json").text().contains(valid["expires"].as_str().unwrap()));
 
-    fs::write(cluster.path("secret"), "a-long-secret").unwrap();
+    cluster.write("secret", "a-long-secret");
     let add = |flags: &str| cluster.access(&format!("key add app --access-key app-1 --secret-file secret {flags}"));
     let first = add("--json --expires 1h").expect_code(0).json();
     assert_eq!(add("--json --expires 1h").expect_code(0).json()["expires"], first["expires"]);
     add("--json").expect_code(1).expect_stderr(&["expiry cannot be changed"]);
     add("--json --expires 1m").expect_code(1).expect_stderr(&["expiry cannot be changed"]);
-}
-
-/// Runs a command line with the default profile, in the cluster's directory.
-fn run(cluster: &TestCluster, line: &str) -> CommandOutput {
-    cluster.quorate().args(line.split(' ')).run()
 }
 
 /// Copies the certificate and key `name` to `old`, and renews them.
@@ -57,7 +49,7 @@ fn keep_copy_and_renew(cluster: &TestCluster, name: &str) {
         let path = |name| cluster.path(&format!("certs/{name}.{extension}"));
         fs::copy(path(name), path("old")).expect("failed to copy the file");
     }
-    run(cluster, &format!("cert renew {name}")).expect_code(0);
+    cluster.as_app(&format!("cert renew {name}")).expect_code(0);
 }
 
 fn restart(cluster: &mut TestCluster) {
@@ -79,7 +71,7 @@ fn revoked_administrator_loses_every_listener_but_not_the_renewed_certificate() 
     let runtime = runtime();
     let old = cluster.credentials("old");
     let control = runtime.block_on(RawConnection::connect(&old, cluster.address(0))).unwrap();
-    let shard = (cluster.address(0).ip(), cluster.address(0).port() + 1).into();
+    let shard = cluster.shard_address(0);
     let data = runtime.block_on(RawConnection::connect(&old, shard)).unwrap();
 
     cluster.access("cert revoke admin/ops").expect_code(1).expect_stderr(&["the certificate that sends this request"]);
@@ -97,7 +89,7 @@ fn revoked_administrator_loses_every_listener_but_not_the_renewed_certificate() 
         assert!(reason.contains("was revoked"), "{reason}");
     }
     wait_for("the audit log has the revocation", || {
-        let log = run(&cluster, "audit --admin ops").text();
+        let log = cluster.as_app("audit --admin ops").text();
         let is_entry = |line: &str| line.contains("access.cert.revoke") && line.ends_with("ok");
         if log.lines().any(is_entry) { Ok(()) } else { Err(log) }
     });
@@ -105,7 +97,7 @@ fn revoked_administrator_loses_every_listener_but_not_the_renewed_certificate() 
     restart(&mut cluster);
     assert_ne!(https(&cluster, "old"), Some(0));
     assert_eq!(https(&cluster, "ops"), Some(0));
-    run(&cluster, "access list --admin old").expect_stderr(&["was revoked"]);
+    cluster.as_app("access list --admin old").expect_stderr(&["was revoked"]);
     assert_eq!(cluster.access("cert list --json").expect_code(0).json()["identity"], old.identity().to_string());
 }
 
@@ -118,8 +110,8 @@ fn revoked_member_is_cut_off_until_its_certificate_is_renewed() {
     let refused = runtime().block_on(RawConnection::connect(&cluster.credentials("n3"), cluster.address(1)));
     assert!(refused.is_err_and(|error| error.contains("was revoked")));
     let rotate = format!("cluster rotate-tokens {} --admin-dir certs --admin ops", cluster.address(0));
-    run(&cluster, &rotate).expect_code(1).expect_stderr(&["nothing was changed", "n3", "was revoked"]);
-    run(&cluster, "cert renew n3").expect_code(0);
+    cluster.as_app(&rotate).expect_code(1).expect_stderr(&["nothing was changed", "n3", "was revoked"]);
+    cluster.as_app("cert renew n3").expect_code(0);
     cluster.nodes[2].signal(Signal::HUP);
     cluster.wait_connected(&[0, 1, 2]);
 }
@@ -150,13 +142,13 @@ fn client_refuses_a_seed_once_it_has_learned_of_its_removal_or_revocation() {
 fn crl_entry_covers_earlier_certificates_and_outlives_its_file() {
     let mut cluster = start(|_| String::new());
     keep_copy_and_renew(&cluster, "ops");
-    run(&cluster, "cert revoke certs/ops.crt").expect_code(0);
-    run(&cluster, "cert renew ops").expect_code(0);
+    cluster.as_app("cert revoke certs/ops.crt").expect_code(0);
+    cluster.as_app("cert renew ops").expect_code(0);
     let config = cluster.config(0);
     for config in [config.replace("[http]", "crl = \"certs/ca.crl\"\n[http]"), config] {
-        fs::write(cluster.path("n1.toml"), config).unwrap();
+        cluster.write_config(0, config);
         restart(&mut cluster);
-        run(&cluster, "access list --admin old").expect_stderr(&["was revoked"]);
+        cluster.as_app("access list --admin old").expect_stderr(&["was revoked"]);
         cluster.access("list").expect_code(0);
     }
 }

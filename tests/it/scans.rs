@@ -16,10 +16,6 @@ use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::{CommandOutput, shell};
 use crate::support::http::HttpClient;
 
-fn run(cluster: &TestCluster, line: &str) -> CommandOutput {
-    cluster.quorate().args(line.split(' ')).run()
-}
-
 /// Returns the list `name` of each page of `target`. Each page comes from the next node.
 fn pages(nodes: &[HttpClient], target: &str, name: &str) -> Vec<Vec<Json>> {
     let mut pages = Vec::new();
@@ -37,9 +33,9 @@ fn pages(nodes: &[HttpClient], target: &str, name: &str) -> Vec<Vec<Json>> {
 fn command_pages(cluster: &TestCluster, line: &str) -> Vec<String> {
     let next = |output: &CommandOutput| {
         let (_, cursor) = output.stderr.split_once("--after ")?;
-        Some(run(cluster, &format!("{line} --after {}", cursor.trim())))
+        Some(cluster.as_app(&format!("{line} --after {}", cursor.trim())))
     };
-    let outputs = std::iter::successors(Some(run(cluster, line)), next).take(1_000);
+    let outputs = std::iter::successors(Some(cluster.as_app(line)), next).take(1_000);
     outputs
         .inspect(|output| assert!(matches!(output.code, Some(0 | 3 | 4)), "{output}"))
         .map(|output| output.text())
@@ -54,12 +50,12 @@ fn json_lines(text: &str) -> Vec<Json> {
 fn help_and_errors_lead_to_an_ordered_table() {
     let cluster = TestCluster::start(ONE_NODE);
     let http = cluster.http(0);
-    let admin = |line: &str| run(&cluster, &format!("table {line} --admin ops"));
-    run(&cluster, "put k v --table pages").expect_code(0);
+    let admin = |line: &str| cluster.as_app(&format!("table {line} --admin ops"));
+    cluster.as_app("put k v --table pages").expect_code(0);
     for command in ["keys", "scan", "row scan"] {
-        let refused = run(&cluster, &format!("{command} --table pages --from a")).expect_code(2);
+        let refused = cluster.as_app(&format!("{command} --table pages --from a")).expect_code(2);
         refused.expect_stderr(&["pages~16", "quorate table create pages~16"]);
-        run(&cluster, &format!("{command} --table pages~16 --from b --until a")).expect_code(2);
+        cluster.as_app(&format!("{command} --table pages~16 --from b --until a")).expect_code(2);
     }
     for route in ["keys", "scan", "rows"] {
         http.get(&format!("/v1/{route}/pages?until=a")).expect_error(400, "bad_input", &["pages~16"]);
@@ -81,7 +77,7 @@ fn help_and_errors_lead_to_an_ordered_table() {
     assert_eq!(created.text(), "pages~16: ordered (16 stripes), conflicts siblings\n");
     assert!(admin("create jobs~4.cas").expect_code(0).text().starts_with("jobs~4.cas: ordered (4 stripes)"));
     admin("create jobs.cas").expect_code(0).expect_stderr(&["also a table jobs~4.cas"]);
-    run(&cluster, "scan --table jobs.cas").expect_code(4).expect_stderr(&["also a table jobs~4.cas"]);
+    cluster.as_app("scan --table jobs.cas").expect_code(4).expect_stderr(&["also a table jobs~4.cas"]);
     assert!(admin("list").expect_code(0).text().contains("key (16 stripes)"));
     let listed = http.get("/v1/tables").expect(200).json();
     assert_eq!(
@@ -129,16 +125,16 @@ fn scans_return_what_gets_return_on_every_kind_of_table() {
             assert_eq!(scan("&from=b&until=c"), expected[1..5]);
             assert_eq!(scan("&prefix=b&from=b%00"), expected[4..5]);
             assert!(scan("&until=").is_empty());
-            let keys = run(&cluster, &format!("keys --table {table} --base64 --from Yw --until /wE --json"));
+            let keys = cluster.as_app(&format!("keys --table {table} --base64 --from Yw --until /wE --json"));
             assert_eq!(json_lines(&keys.expect_code(0).text()), [json!({"key": "Yw=="}), json!({"key": "/wA="})]);
         }
         assert_eq!(all, expected, "{table}");
     }
-    let text = run(&cluster, "scan --table t~4 --until ba").expect_code(3).text();
+    let text = cluster.as_app("scan --table t~4 --until ba").expect_code(3).text();
     assert_eq!(text, "a\t\ta/\nb\t\tb/\nb\t1\tb/1\nb\t1\tother\nb\t2\tb/2\n");
     let revision = http.get("/v1/kv/t~4.cas/c").header("etag").unwrap().trim_matches('"').to_owned();
     assert_eq!(
-        run(&cluster, "scan --table t~4.cas --prefix c").expect_code(0).text(),
+        cluster.as_app("scan --table t~4.cas --prefix c").expect_code(0).text(),
         format!("c\t\t{revision}\tc/\n")
     );
 
@@ -147,11 +143,11 @@ fn scans_return_what_gets_return_on_every_kind_of_table() {
         assert!(console.contains(needle) && !console.contains(">ba/<") && !console.contains(">a/<"), "{console}");
     }
 
-    let export = run(&cluster, "export --table t~4").expect_code(0);
-    run(&cluster, "table drop t~4 --yes --admin ops").expect_code(0);
-    run(&cluster, "keys --table t~4").expect_code(4);
+    let export = cluster.as_app("export --table t~4").expect_code(0);
+    cluster.as_app("table drop t~4 --yes --admin ops").expect_code(0);
+    cluster.as_app("keys --table t~4").expect_code(4);
     cluster.quorate().args(["import", "-"]).stdin(&export.stdout).run().expect_code(0);
-    assert_eq!(run(&cluster, "scan --table t~4 --until ba").expect_code(3).text(), text);
+    assert_eq!(cluster.as_app("scan --table t~4 --until ba").expect_code(3).text(), text);
 }
 
 #[test]
@@ -248,7 +244,7 @@ fn web_pages_keyed_by_reversed_host_are_read_by_domain_and_range() {
     let web = web_pages();
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = runtime();
-    run(&cluster, "table create pages~16 --admin ops").expect_code(0);
+    cluster.as_app("table create pages~16 --admin ops").expect_code(0);
     let client = cluster.client(&runtime);
     let stored = stream::iter(&web).map(Ok).try_for_each_concurrent(32, |(key, links)| store_page(&client, key, links));
     runtime.block_on(stored).expect("failed to store a page");

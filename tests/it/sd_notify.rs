@@ -216,7 +216,7 @@ fn stalled_http_threads_are_reported_and_stop_the_watchdog_pings() {
         message if message.contains("WATCHDOG=1") => Err(message),
         _ => Ok(()),
     });
-    let status = cluster.quorate().args(["status", "--check"]).run().expect_code(1).text();
+    let status = cluster.as_app("status --check").expect_code(1).text();
     assert!(status.contains("the HTTP thread has not responded"), "{status}");
 
     set_rule(&cluster, 0, None);

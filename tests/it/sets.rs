@@ -124,21 +124,20 @@ fn listing_continues_after_an_empty_page() {
 #[ignore = "system"]
 fn delete_reports_what_it_deleted_and_needs_all_for_a_set() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
     for line in ["set add ann ada", "set add ann bob", "set add anna eve"] {
-        run(line).expect_code(0);
+        cluster.as_app(line).expect_code(0);
     }
-    let nothing = run("delete ann").expect_code(4).expect_stderr(&["not deleted", "--all"]);
+    let nothing = cluster.as_app("delete ann").expect_code(4).expect_stderr(&["not deleted", "--all"]);
     assert!(nothing.text().starts_with("default/ann had no value"), "{nothing}");
-    run("put ann plain").expect_code(0);
-    let one = run("delete ann").expect_code(0).expect_stderr(&["not deleted", "--all"]);
+    cluster.as_app("put ann plain").expect_code(0);
+    let one = cluster.as_app("delete ann").expect_code(0).expect_stderr(&["not deleted", "--all"]);
     assert!(one.text().starts_with("deleted default/ann on "), "{one}");
-    assert_eq!(run("set list ann").text(), "ada\nbob\n");
+    assert_eq!(cluster.as_app("set list ann").text(), "ada\nbob\n");
 
-    run("put ann plain").expect_code(0);
-    run("delete ann --all --sort vada").expect_code(2);
-    assert_eq!(run("delete ann --all").expect_code(0).text(), "deleted 3 items of default/ann\n");
-    run("range ann").expect_code(4);
-    assert_eq!(run("delete ann --json").expect_code(0).json()["existed"], false);
-    assert_eq!(run("set list anna").text(), "eve\n");
+    cluster.as_app("put ann plain").expect_code(0);
+    cluster.as_app("delete ann --all --sort vada").expect_code(2);
+    assert_eq!(cluster.as_app("delete ann --all").expect_code(0).text(), "deleted 3 items of default/ann\n");
+    cluster.as_app("range ann").expect_code(4);
+    assert_eq!(cluster.as_app("delete ann --json").expect_code(0).json()["existed"], false);
+    assert_eq!(cluster.as_app("set list anna").text(), "eve\n");
 }

@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 
 use serde_json::{Value as Json, json};
 
-use crate::formats::{admin, assert_prints};
+use crate::formats::assert_prints;
 use crate::support::backup::{Repository, Site, id, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::command::shell;
@@ -17,7 +17,7 @@ const TINY: ClusterOptions = ClusterOptions { partitions: 2, ..ClusterOptions::S
 
 /// Returns the source and the common value of a setting.
 fn shown(cluster: &TestCluster, setting: &str) -> Json {
-    let all = admin(cluster, "cluster settings --json").run().expect_code(0).json();
+    let all = cluster.as_admin("cluster settings --json").expect_code(0).json();
     json!([all[setting]["source"], all[setting]["value"]])
 }
 
@@ -54,16 +54,16 @@ fn change_applies_without_a_restart_and_reaches_a_returning_member() {
         ("value_bytes_max=1KiB", "--allow-oversized-values"),
         ("purge_after=1m", "--allow-repeated-writes"),
     ] {
-        admin(&cluster, &format!("cluster set {change}")).run().expect_code(1).expect_stderr(&[expected]);
+        cluster.as_admin(&format!("cluster set {change}")).expect_code(1).expect_stderr(&[expected]);
     }
-    admin(&cluster, "cluster set write_quorum=3 --admin app").run().expect_code(8);
+    cluster.as_admin("cluster set write_quorum=3 --admin app").expect_code(8);
     assert_eq!(shown(&cluster, "write_quorum"), json!(["default", "2"]));
 
-    admin(&cluster, "cluster set value_bytes_max=2MiB").run().expect_code(0);
+    cluster.as_admin("cluster set value_bytes_max=2MiB").expect_code(0);
     cluster.http(1).put(&path, None, &large).expect(200);
     cluster.nodes[2].kill();
     let line = "cluster set write_quorum=3 purge_after=1s --allow-repeated-writes --timeout 2s";
-    let unconfirmed = admin(&cluster, line).run().expect_stderr(&["n3 has not confirmed"]);
+    let unconfirmed = cluster.as_admin(line).expect_stderr(&["n3 has not confirmed"]);
     assert_ne!(unconfirmed.code, Some(0));
     assert!(cluster.http(1).put(&format!("{path}?quorum=strict"), None, b"two").status >= 500);
 
@@ -73,7 +73,7 @@ fn change_applies_without_a_restart_and_reaches_a_returning_member() {
         let is_applied = status["write_quorum"] == 3 && status["node"]["purge"]["horizon_age_ms"].is_u64();
         if is_applied { Ok(()) } else { Err(status.to_string()) }
     });
-    assert_prints(admin(&cluster, "audit"), "write_quorum=3 purge_after=1s allow-repeated-writes");
+    assert_prints(cluster.admin("audit"), "write_quorum=3 purge_after=1s allow-repeated-writes");
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn new_node_derives_its_shards_and_an_existing_one_keeps_them() {
     };
     for node in 0..2 {
         let config = cluster.config(node).replace("shards = 1\n", "") + "memory = \"64 GiB\"\n";
-        fs::write(cluster.path(&format!("n{}.toml", node + 1)), config).unwrap();
+        cluster.write_config(node, config);
     }
     // n2 starts for the first time on one core.
     let pinned = format!(
@@ -118,9 +118,9 @@ fn new_node_derives_its_shards_and_an_existing_one_keeps_them() {
     cluster.launch();
     for (node, shards) in [(0, derived), (1, 1)] {
         assert!(cluster.nodes[node].log().contains(&ports(&cluster, node, shards)), "{}", cluster.nodes[node].log());
-        assert_prints(admin(&cluster, "status --verbose"), &ports(&cluster, node, shards));
+        assert_prints(cluster.admin("status --verbose"), &ports(&cluster, node, shards));
     }
-    let status = admin(&cluster, "status").run().text();
+    let status = cluster.as_admin("status").text();
     let warning = format!("it would have {derived} and need {}", ports(&cluster, 1, derived));
     assert_eq!(status.contains(&warning), derived > 1, "{status}");
 
@@ -129,7 +129,7 @@ fn new_node_derives_its_shards_and_an_existing_one_keeps_them() {
     let unset = fs::read_to_string(cluster.path("n2.toml")).unwrap();
     for config in [format!("shards = 3\n{unset}"), unset] {
         cluster.nodes[1].kill();
-        fs::write(cluster.path("n2.toml"), config).unwrap();
+        cluster.write_config(1, config);
         cluster.start_node(1);
         assert_eq!(cluster.status(1)["node"]["shards"], 3);
     }

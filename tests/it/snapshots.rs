@@ -24,13 +24,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::backup::{delete_chunks, list_chunks};
 use crate::chunk_files::chunk_files;
 use crate::clock_skew::set_clock;
-use crate::corruption::{open_database, stop};
+use crate::corruption::open_database;
 use crate::full_disk::SmallDisk;
 use crate::rebalance::{change, cluster_command, progress};
 use crate::support::backup::{Repository, Site, assert_counts, assert_same, id, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::fault_proxy::{FaultProxy, LinkFault, NodePorts, ProxyPeer};
+use crate::support::fault_proxy::{LinkFault, ProxyPeer};
+use crate::support::flood::StopOnDrop;
 use crate::support::process::Signal;
 use crate::support::raw_frames::{RawConnection, UNFENCED, frame};
 use crate::support::s3_proxy::{ProxiedCommand, S3Request};
@@ -108,15 +109,6 @@ fn chain_length(site: &Site, table: &str) -> u64 {
     let length = latest.values().max().expect("the chain has begun") + 1;
     assert!(latest.values().all(|number| number + CHAIN_KEYS >= length), "{table} is no prefix: {latest:?}");
     length
-}
-
-/// Stops the workers also if the test panics.
-pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[test]
@@ -201,8 +193,7 @@ fn back_up_during_faults(rounds: impl IntoIterator<Item = u32>) {
 fn chain_of_writes_in_two_distant_sites_is_saved_as_a_prefix() {
     let options = ClusterOptions { nodes: NODES, shards: 2, proxy_port_offset: 5, ..ClusterOptions::SMALL };
     let cluster = TestCluster::prepare(options);
-    let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 3 };
-    let proxy = FaultProxy::start(&(0..NODES).map(ports).collect::<Vec<_>>());
+    let proxy = cluster.start_proxy();
     let source = Site::launch(cluster, 16);
     let fault = LinkFault { loss_per_mille: 0, delay: Duration::from_millis(40) };
     for from in 0..NODES {
@@ -243,16 +234,8 @@ fn start_stalled(source: &Site, repository: &Repository, options: &str) -> Proxi
     backup
 }
 
-fn total(site: &Site, metric: &str) -> f64 {
-    thread::scope(|scope| {
-        let clients = site.cluster.http_clients().into_iter();
-        let readers: Vec<_> = clients.map(|http| scope.spawn(move || http.metric(metric))).collect();
-        readers.into_iter().map(|reader| reader.join().expect("failed to read the metric")).sum()
-    })
-}
-
 fn wait_for_no_pins(site: &Site) {
-    wait_for("all pins have ended", || match total(site, "quorate_snapshot_pins") {
+    wait_for("all pins have ended", || match site.cluster.total("quorate_snapshot_pins") {
         0.0 => Ok(()),
         pins => Err(format!("{pins} pins")),
     });
@@ -276,7 +259,7 @@ fn backup_has_what_is_deleted_or_moved_away_after_its_instant() {
     source.delete_object("photos/large");
     runtime().block_on(delete_chunks(&source, chunks));
     clients[0].call("DeleteTable", json!({ "TableName": "Bank" })).unwrap();
-    wait_for("the removal of chunk files waits", || match total(&source, "quorate_snapshot_postponed_files") {
+    wait_for("the removal of chunk files waits", || match source.cluster.total("quorate_snapshot_postponed_files") {
         0.0 => Err("no file is postponed".to_owned()),
         _ => Ok(()),
     });
@@ -314,7 +297,7 @@ fn backup_takes_new_snapshots_while_all_nodes_restart_and_another_backup_runs() 
     open_accounts(&clients[0]);
     source.put_object("photos/cat", b"new");
     for node in 0..NODES {
-        stop(&mut source.cluster, node);
+        source.cluster.nodes[node].stop_cleanly();
         source.cluster.start_node(node);
         source.cluster.wait_all_ready();
         // The last snapshot must also have the changes in the partitions that an earlier one has finished.
@@ -341,15 +324,14 @@ fn hold_ends_without_its_coordinator_and_clients_cannot_request_one() {
     let request = HoldRequest { attempt: 1, shard: 0, step: HoldStep::Hold(SnapshotClass::Admin) };
     let mut hold = frame(Kind::Hold, 1, encode_control(&request));
     hold.header = hold.header.with_purge_epoch(UNFENCED);
-    let shard = (cluster.address(0).ip(), cluster.address(0).port() + 1).into();
+    let shard = cluster.shard_address(0);
     runtime().block_on(async {
         let mut client = RawConnection::connect(&cluster.credentials("ops"), shard).await.unwrap();
         assert_eq!(client.expect_failure(&hold).await.code, FailureCode::NotAllowed);
         let n2 = AdminClient::connect(&cluster.credentials("ops"), cluster.address(1), DEADLINE).await.unwrap();
         let hello = n2.hello().clone();
         let mut peer = RawConnection::connect_with_hello(&cluster.credentials("n2"), shard, &hello).await.unwrap();
-        peer.send(&hold).await;
-        let reply: HoldReply = decode_control(&peer.next().await.unwrap().body, "hold").unwrap();
+        let reply: HoldReply = decode_control(&peer.call(&hold).await.unwrap().body, "hold").unwrap();
         assert!(matches!(reply.outcome, HoldOutcome::Held(..)), "{reply:?}");
     });
     cluster.http(0).put("/v1/kv/t/k?w=2", None, b"v").expect(200);
@@ -396,7 +378,7 @@ fn unreadable_item_and_object_are_named_and_their_last_backup_is_kept() {
     let intact = id(&source.create(&repository));
     source.run("put bad unreadable-value --table t");
     source.put_object("photos/cat", &random_bytes(0, 1 << 20));
-    stop(&mut source.cluster, 0);
+    source.cluster.nodes[0].stop_cleanly();
     for file in chunk_files(&source.cluster.path("n1/chunks")) {
         fs::write(file, vec![0; 1 << 20]).unwrap();
     }
@@ -452,7 +434,7 @@ fn backup_waits_for_a_chunk_that_becomes_readable_again() {
     let content = fs::read(&file).unwrap();
     fs::write(&file, vec![0; content.len()]).unwrap();
     let mut backup = source.backup(&repository, "create").spawn();
-    wait_for("the chunk is reported", || match total(&source, "quorate_lost_items") {
+    wait_for("the chunk is reported", || match source.cluster.total("quorate_lost_items") {
         0.0 => Err(backup.log()),
         _ => Ok(()),
     });
@@ -488,7 +470,7 @@ fn reader_gets_only_what_its_grants_allow_from_a_snapshot() {
     };
     let refusal = |request: SnapshotRequest| {
         runtime().block_on(async {
-            let shard = (cluster.address(0).ip(), cluster.address(0).port() + 1).into();
+            let shard = cluster.shard_address(0);
             let mut connection = RawConnection::connect(&cluster.credentials("app"), shard).await.unwrap();
             connection.expect_failure(&frame(Kind::Snapshot, 1, encode_control(&request))).await.code
         })

@@ -1,6 +1,5 @@
 //! Tests that a failed start and a conflicting `cluster create` report the cause and the remedy.
 
-use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{Layout, RingParameters};
 use quorate_protocol::wire::{ClusterSpec, FailureCode};
 
+use crate::formats::call;
 use crate::support::cluster::{
     ClusterOptions, NAMES, TestCluster, change_mode, make_certificates, path_string, runtime,
 };
@@ -21,8 +21,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Runs a server with `config` and asserts that it exits with code 1.
 fn expect_startup_failure(cluster: &TestCluster, config: &str) -> CommandOutput {
-    fs::write(cluster.path("bad.toml"), config).expect("failed to write the config");
-    CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "bad.toml"]).run().expect_code(1)
+    cluster.write("bad.toml", config);
+    cluster.without_profile().args(["server", "--config", "bad.toml"]).run().expect_code(1)
 }
 
 /// Returns the first node's configuration with the first occurrence of `text` replaced.
@@ -41,7 +41,7 @@ fn configuration_errors_name_the_field_and_the_remedy() {
         "durability",
     ]);
     expect_startup_failure(&cluster, "name = ").expect_stderr(&["bad.toml:1"]);
-    let none = CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "none.toml"]).run();
+    let none = cluster.without_profile().args(["server", "--config", "none.toml"]).run();
     none.expect_code(1).expect_stderr(&["none.toml", "does not exist"]);
     CliCommand::new().args(["server"]).run().expect_code(1).expect_stderr(&["QUORATE_LISTEN", "configuration file"]);
     // None of the failed starts created the data directory.
@@ -180,7 +180,7 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     make_certificates(&cluster.path("other"));
     let admin = ["cluster", "create", "--admin-dir", "other/certs", "--admin", "ops", "--replicas", "1"];
     let node = format!("n1={}", cluster.ports.control(0));
-    let output = CliCommand::new().current_dir(&cluster.path("")).args(admin).arg(&node).run();
+    let output = cluster.without_profile().args(admin).arg(&node).run();
     output.expect_code(1).expect_stderr(&["nothing was changed"]);
     assert_eq!(cluster.status(0)["node"]["role"], "waiting");
 
@@ -208,7 +208,7 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     }
     let nodes = (0..NAMES.len()).map(|node| format!("{}={}", NAMES[node], cluster.ports.control(node)));
     let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--partitions", "128"];
-    let output = CliCommand::new().current_dir(&cluster.path("")).args(admin).args(nodes).run().expect_code(1);
+    let output = cluster.without_profile().args(admin).args(nodes).run().expect_code(1);
     output.expect_stderr(&["nothing was changed", "partitions (currently 64)", &spec.layout.to_string()]);
     // A client may neither create the cluster nor read the state, which contains secrets.
     for rejected in
@@ -227,7 +227,7 @@ fn create_waits_for_a_late_node_but_not_for_wrong_arguments() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::DEFAULT_RING });
     let node = format!("n1={}", cluster.address(0));
     let create = |wait| ["cluster", "create", &node, "--admin", "ops", "--timeout", "500ms", "--wait", wait];
-    let expired = CliCommand::new().current_dir(&cluster.path("")).args(create("1s")).run();
+    let expired = cluster.without_profile().args(create("1s")).run();
     expired.expect_code(1).expect_stderr(&["error: cannot reach all nodes"]);
     let mut waiting = Process::new(create("1h"), &cluster.path(""), &cluster.path("create.log"));
     waiting.start();
@@ -246,12 +246,8 @@ fn node_killed_right_after_create_leaves_the_others_verified() {
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.create_without_grants(3, &[]).expect_code(0);
     cluster.nodes[2].kill();
-    let credentials = cluster.credentials("ops");
     for node in 0..2 {
-        let status = runtime().block_on(async {
-            let admin = AdminClient::connect(&credentials, cluster.ports.control(node), Duration::from_secs(30)).await;
-            admin.unwrap().status().await.unwrap()
-        });
+        let status = call(&cluster, node, async |admin| admin.status().await).unwrap();
         assert!(!status.unverified, "{} is unverified", status.name);
     }
 }

@@ -1,6 +1,5 @@
 //! Tests of the output for operators: `status`, `top`, `key inspect`, the log formats and the slow-request log.
 
-use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
@@ -9,7 +8,7 @@ use quorate_protocol::wire::{FailureCode, InspectReply, InspectResult, Kind};
 use serde_json::Value as Json;
 
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string, runtime};
-use crate::support::command::CliCommand;
+use crate::support::flood::StopOnDrop;
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
 use crate::support::proxied_cluster::ProxiedCluster;
@@ -35,7 +34,7 @@ fn synced_cluster() -> TestCluster {
 }
 
 fn status(cluster: &TestCluster) -> Json {
-    cluster.quorate().args(["status", "--json", "--timeout", "1s"]).run().expect_code(0).json()
+    cluster.as_app("status --json --timeout 1s").expect_code(0).json()
 }
 
 /// Returns the entry with the given name in the array `json[list]`.
@@ -66,7 +65,7 @@ fn status_shows_node_state_storage_and_unreachable_nodes() {
     assert!(down["error"].as_str().is_some_and(|error| !error.is_empty()), "{json}");
     assert_eq!(node(&json, "nodes", "n1")["state"], "alive", "{json}");
 
-    let text = cluster.quorate().args(["status", "--verbose", "--timeout", "1s"]).run().expect_code(0).text();
+    let text = cluster.as_app("status --verbose --timeout 1s").expect_code(0).text();
     println!("{text}");
     let line = |name: &str| {
         let found = text.lines().find(|line| line.starts_with(name));
@@ -95,10 +94,7 @@ fn status_shows_node_state_storage_and_unreachable_nodes() {
 
 /// Sends gets and puts until `stop` is set.
 fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
-    for round in 0_usize.. {
-        if stop.load(Ordering::Relaxed) {
-            return;
-        }
+    for round in (0..usize::MAX).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let (http, path) =
             (&http_clients[round % http_clients.len()], item_path("busy", &format!("key {}", round % 50)));
         let read = http.get(&path);
@@ -108,15 +104,13 @@ fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
 }
 
 /// Runs `work` while a background thread sends requests to the cluster.
-fn under_load<T: Send>(cluster: &TestCluster, work: impl FnOnce() -> T + Send) -> T {
+fn under_load(cluster: &TestCluster, work: impl FnOnce()) {
     let (http_clients, stop) = (cluster.http_clients(), AtomicBool::new(false));
     thread::scope(|scope| {
-        let loading = scope.spawn(|| load(&http_clients, &stop));
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-        stop.store(true, Ordering::Relaxed);
-        loading.join().expect("the load thread panicked");
-        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+        let _stop = StopOnDrop(&stop);
+        scope.spawn(|| load(&http_clients, &stop));
+        work();
+    });
 }
 
 #[test]
@@ -152,7 +146,7 @@ fn top_once_reports_the_rates_of_every_node_under_load() {
         let rate = |name: &str| node(&json, "nodes", name)["gets"]["per_s"].as_f64();
         if NAMES.iter().all(|name| rate(name) == Some(0.0)) { Ok(()) } else { Err(json.to_string()) }
     });
-    let invalid = cluster.quorate().args(["top", "--interval", "1ms"]).run().expect_code(2);
+    let invalid = cluster.as_app("top --interval 1ms").expect_code(2);
     invalid.expect_stderr(&["250ms to 60s"]);
 }
 
@@ -184,9 +178,8 @@ fn top_draws_on_a_terminal_and_restores_it_on_exit() {
 
 /// Runs `key inspect --json` and returns the parsed output.
 fn inspect(cluster: &ProxiedCluster, arguments: &[&str]) -> Json {
-    let profile = path_string(&cluster.path("client.toml"));
-    let command = ["--profile", &profile, "key", "inspect", "--table", "seen", "--timeout", "1s", "--json"];
-    CliCommand::new().args(command).args(arguments).run().expect_code(0).json()
+    let command = ["key", "inspect", "--table", "seen", "--timeout", "1s", "--json"];
+    cluster.quorate().args(command).args(arguments).run().expect_code(0).json()
 }
 
 fn dots(versions: &Json) -> Vec<String> {
@@ -209,14 +202,14 @@ fn key_of_n5(cluster: &ProxiedCluster) -> String {
 #[ignore = "system"]
 fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
     let mut cluster = ProxiedCluster::start();
-    let profile = path_string(&cluster.path("client.toml"));
-    let quorate = |arguments: &[&str]| CliCommand::new().args(["--profile", &profile]).args(arguments);
+    let command = cluster.quorate();
+    let run = |arguments: &[&str]| command.clone().args(arguments).run();
     let key = key_of_n5(&cluster);
     let replica = |output: &Json, name: &str| node(output, "replicas", name).clone();
 
     assert!(dots(&replica(&inspect(&cluster, &[&key]), "n5")["versions"]).is_empty());
     for value in ["first", "second"] {
-        quorate(&["put", &key, value, "--table", "seen", "--sibling"]).run().expect_code(0);
+        run(&["put", &key, value, "--table", "seen", "--sibling"]).expect_code(0);
     }
     let both = wait_for("all owners have both siblings", || {
         let output = inspect(&cluster, &[&key]);
@@ -231,7 +224,7 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
 
     // Isolate n5 from its peers so that it misses the delete. Clients can still reach it.
     cluster.proxy.cut(&ProxiedCluster::peers(&[4]), &ProxiedCluster::peers(&[0, 1, 2, 3]));
-    quorate(&["delete", &key, "--table", "seen"]).run().expect_code(0);
+    run(&["delete", &key, "--table", "seen"]).expect_code(0);
     let output = wait_for("a fallback stores the delete as a hint for n5", || {
         let output = inspect(&cluster, &[&key]);
         let has_hints =
@@ -244,7 +237,7 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
     let first = output["replicas"].as_array().and_then(|replicas| replicas.first()).cloned().unwrap_or_default();
     assert_eq!(first["versions"][0]["tombstone"], true, "{output}");
     assert_eq!(missing, [first["versions"][0]["dot"].clone()], "{output}");
-    let text = quorate(&["key", "inspect", &key, "--table", "seen", "--timeout", "1s"]).run().expect_code(0).text();
+    let text = run(&["key", "inspect", &key, "--table", "seen", "--timeout", "1s"]).expect_code(0).text();
     println!("{text}");
     for needles in ["n5 is behind: it is missing ", "still has ", "tombstone", "has hints", "owners  "] {
         assert!(text.contains(needles), "no {needles:?} in\n{text}");
@@ -256,13 +249,10 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
     assert_eq!(replica(&output, "n5")["state"], "no_response", "{output}");
     assert!(replica(&output, "n5")["error"].is_string(), "{output}");
 
-    quorate(&["key", "inspect", &key, "--node", "n9"])
-        .run()
-        .expect_code(2)
-        .expect_stderr(&["n9", "n1, n2, n3, n4, n5"]);
-    quorate(&["key", "inspect", ""]).run().expect_code(2).expect_stderr(&["key is empty", "1024"]);
-    quorate(&["key", "inspect", &"k".repeat(1025)]).run().expect_code(2).expect_stderr(&["1025 bytes", "1024"]);
-    quorate(&["key", "inspect", &key, "--table", "No"]).run().expect_code(2).expect_stderr(&["a-z 0-9"]);
+    run(&["key", "inspect", &key, "--node", "n9"]).expect_code(2).expect_stderr(&["n9", "n1, n2, n3, n4, n5"]);
+    run(&["key", "inspect", ""]).expect_code(2).expect_stderr(&["key is empty", "1024"]);
+    run(&["key", "inspect", &"k".repeat(1025)]).expect_code(2).expect_stderr(&["1025 bytes", "1024"]);
+    run(&["key", "inspect", &key, "--table", "No"]).expect_code(2).expect_stderr(&["a-z 0-9"]);
     let one = inspect(&cluster, &[&key, "--node", "n1"]);
     assert_eq!(one["replicas"].as_array().map(Vec::len), Some(1), "{one}");
 }
@@ -271,16 +261,14 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
 fn inspect_rejects_malformed_requests() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.http(0).put(&item_path("seen", "key"), None, b"value").expect(200);
-    let control = cluster.ports.control(0);
-    let shard = SocketAddr::new(control.ip(), control.port() + 1);
+    let shard = cluster.shard_address(0);
     let runtime = runtime();
     let [client, administrator] = ["app", "ops"].map(|identity| cluster.credentials(identity));
     let wellformed = b"\x04seen\0\x03key\0\0";
     runtime.block_on(async {
         for credentials in [&client, &administrator] {
             let mut conn = RawConnection::connect(credentials, shard).await.expect("the certificate is valid");
-            conn.send(&frame(Kind::Inspect, 1, &wellformed[..])).await;
-            let response = conn.next().await.expect("the node replies");
+            let response = conn.call(&frame(Kind::Inspect, 1, &wellformed[..])).await.expect("the node replies");
             assert_eq!(response.kind(), Some(Kind::InspectReply), "{response:?}");
             let reply = InspectReply::decode(response.body).expect("the reply is well-formed");
             assert!(matches!(reply.result, InspectResult::Header(_)) && !reply.hinted, "{reply:?}");
@@ -351,7 +339,7 @@ fn slow_request_logs_one_line_with_a_latency_breakdown() {
     let good = cluster.config(0);
     let reload = |cluster: &mut TestCluster, threshold: &str, expected_log: &str| {
         let text = format!("{good}[log]\nslow_requests = \"{threshold}\"\n");
-        fs::write(cluster.path("n1.toml"), text).expect("failed to write the config");
+        cluster.write_config(0, text);
         cluster.nodes[0].signal(Signal::HUP);
         cluster.nodes[0].wait_for_log(expected_log);
     };

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::access::{add_carol, as_carol};
 use crate::access_web::http_client;
-use crate::formats::{admin, assert_prints, call};
+use crate::formats::{assert_prints, call};
 use crate::support::backup::{Repository, Site};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::wait_for;
@@ -129,5 +129,5 @@ fn table_created_with_the_cluster_reserves_its_similar_names() {
         let tables = call(&cluster, 0, async |admin| admin.tables().await)?;
         if tables.needs_reservation() { Err(format!("{tables:?}")) } else { Ok(()) }
     });
-    admin(&cluster, "put k v --table t~4").run().expect_stderr(&["use the name t,"]);
+    cluster.as_admin("put k v --table t~4").expect_stderr(&["use the name t,"]);
 }

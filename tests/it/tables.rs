@@ -9,8 +9,8 @@ use quorate_protocol::ring::{TableSettings, Tables};
 use quorate_protocol::types::ConflictPolicy;
 use serde_json::{Value as Json, json};
 
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
-use crate::support::command::{CliCommand, CommandOutput};
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::command::CommandOutput;
 use crate::support::http::item_path;
 use crate::support::workload::address;
 use crate::{DEADLINE, wait_for};
@@ -21,7 +21,7 @@ const TABLE: &str = "carts";
 fn table(cluster: &TestCluster, node: usize, arguments: &[&str]) -> CommandOutput {
     let member = cluster.address(node).to_string();
     let admin = ["--member", &member, "--admin-dir", "certs", "--admin", "ops", "--timeout", "10s"];
-    CliCommand::new().current_dir(&cluster.path("")).arg("table").args(arguments).args(admin).run()
+    cluster.without_profile().arg("table").args(arguments).args(admin).run()
 }
 
 /// Returns one node's view of the table settings.
@@ -149,9 +149,7 @@ fn restarted_node_does_not_resurrect_settings_or_items() {
     // Reuse the name, and check that the result survives a restart of all nodes.
     table(&cluster, 2, &["create", TABLE, "--versions", "9"]).expect_code(0);
     put(&cluster, "ann", "tea", &[]);
-    for node in 0..3 {
-        cluster.nodes[node].kill();
-    }
+    (0..3).for_each(|node| cluster.nodes[node].kill());
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.wait_all_ready();
     let settings = TableSettings { versions: Some(9), ..TableSettings::default() };
@@ -236,9 +234,8 @@ fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
         client.put(at, "x").send().await.expect("the request failed");
     });
     run(&["set", "add", "set", "x"]);
-    let file = cluster.path("lines.jsonl");
-    std::fs::write(&file, r#"{"key": "imported", "value": "x"}"#).expect("failed to write the file");
-    cluster.quorate().args(["import", &path_string(&file), "--table", table]).run().expect_code(0);
+    cluster.write("lines.jsonl", r#"{"key": "imported", "value": "x"}"#);
+    cluster.quorate().args(["import", "lines.jsonl", "--table", table]).run().expect_code(0);
     12
 }
 
@@ -287,10 +284,8 @@ fn write_without_ttl_uses_the_table_default_in_every_api() {
     assert!(permanent.iter().all(|(_, left)| left.is_none()), "{permanent:?}");
 
     // An item that was exported without an expiry does not get the default TTL on import.
-    let file = cluster.path("exported.jsonl");
-    std::fs::write(&file, r#"{"key": "permanent", "value": "x", "expires_at": null}"#)
-        .expect("failed to write the file");
-    cluster.quorate().args(["import", &path_string(&file), "--table", with_ttl]).run().expect_code(0);
+    cluster.write("exported.jsonl", r#"{"key": "permanent", "value": "x", "expires_at": null}"#);
+    cluster.quorate().args(["import", "exported.jsonl", "--table", with_ttl]).run().expect_code(0);
     let imported = remaining_ttls(&cluster, with_ttl);
     assert!(imported.contains(&("permanent".to_owned(), None)), "{imported:?}");
 

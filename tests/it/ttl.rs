@@ -6,10 +6,10 @@ use quorate_client::{Edit, Ttl};
 use quorate_protocol::types::WallTime;
 use serde_json::{Value as Json, json};
 
-use crate::clock_skew::set_clock;
-use crate::formats::admin;
+use crate::clock_skew::start_later;
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::http::item_path;
+use crate::support::process::Process;
 use crate::support::workload::address;
 use crate::wait_for_slowly;
 
@@ -17,18 +17,6 @@ use crate::wait_for_slowly;
 const CLOCK_ADVANCE_SECS: i64 = 2 * 3_600;
 /// The number of values that expire when the clocks advance.
 const EXPIRING_VALUES: usize = 5;
-
-fn restart_with_advanced_clocks(cluster: &mut TestCluster) {
-    admin(cluster, "cluster set purge_after=3s --allow-repeated-writes").run().expect_code(0);
-    for node in 0..3 {
-        cluster.nodes[node].kill();
-    }
-    for node in 0..3 {
-        set_clock(cluster, node, CLOCK_ADVANCE_SECS);
-        cluster.start_node(node);
-    }
-    cluster.wait_all_ready();
-}
 
 /// An expired value disappears from gets, ranges, key listings and exports, and eventually from every disk. A value
 /// without a TTL remains.
@@ -72,7 +60,9 @@ fn expired_value_is_hidden_and_then_purged_from_every_replica() {
         serde_json::from_str(&run(&["get", "imported", "--json"]).expect_code(0).text()).expect("invalid JSON");
     assert_eq!(json["versions"][0]["expires_at"], expiry.as_str());
 
-    restart_with_advanced_clocks(&mut cluster);
+    cluster.as_admin("cluster set purge_after=3s --allow-repeated-writes").expect_code(0);
+    cluster.nodes.iter_mut().for_each(Process::kill);
+    start_later(&mut cluster, CLOCK_ADVANCE_SECS);
     let run = |arguments: &[&str]| cluster.quorate().args(arguments).run();
     for key in ["by cli", "by http", "by batch", "in rust", "imported"] {
         run(&["get", key]).expect_code(4);
@@ -86,8 +76,8 @@ fn expired_value_is_hidden_and_then_purged_from_every_replica() {
     assert_eq!(run(&["get", "late"]).expect_code(0).text(), "x");
 
     wait_for_slowly("all three owners have purged the expired values", || {
-        let sum = |name: &str| cluster.http_clients().iter().map(|http| http.metric(name)).sum::<f64>();
-        let (expired, purged) = (sum("quorate_values_expired_total"), sum("quorate_tombstones_purged_total"));
+        let expired = cluster.total("quorate_values_expired_total");
+        let purged = cluster.total("quorate_tombstones_purged_total");
         let done = expired >= EXPIRING_VALUES as f64 && purged >= 3.0 * EXPIRING_VALUES as f64;
         if done { Ok(()) } else { Err(format!("{expired} expired, {purged} purged")) }
     });
@@ -99,11 +89,10 @@ fn expired_value_is_hidden_and_then_purged_from_every_replica() {
 #[ignore = "system"]
 fn updates_keep_the_expiry_and_a_touch_changes_only_that() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
     let http = cluster.http(1);
     let send = |method: &str, target: &str, body: &str| http.request(method, target, &[], body.as_bytes());
     let versions = |table: &str, key: &str, field: &str| -> Vec<Json> {
-        let read = run(&format!("get {key} --table {table} --strict --json")).json();
+        let read = cluster.as_app(&format!("get {key} --table {table} --strict --json")).json();
         read["versions"].as_array().expect("expected a list").iter().map(|version| version[field].clone()).collect()
     };
     let expiry = |table: &str, key: &str| versions(table, key, "expires_at");
@@ -112,11 +101,11 @@ fn updates_keep_the_expiry_and_a_touch_changes_only_that() {
     send("PUT", "/v1/tables/sessions", r#"{"ttl_ms": 3600000}"#).expect(200);
 
     for ttl in ["10d", "never"] {
-        run(&format!("record put ann user=ann --table sessions --ttl {ttl}")).expect_code(0);
-        run(&format!("put ann a --table tokens.cas --ttl {ttl}")).expect_code(0);
+        cluster.as_app(&format!("record put ann user=ann --table sessions --ttl {ttl}")).expect_code(0);
+        cluster.as_app(&format!("put ann a --table tokens.cas --ttl {ttl}")).expect_code(0);
         let before = [expiry("sessions", "ann"), expiry("tokens.cas", "ann")];
         assert_eq!(before[0][0].is_null(), ttl == "never");
-        run("record set ann seen:=1 --table sessions").expect_code(0);
+        cluster.as_app("record set ann seen:=1 --table sessions").expect_code(0);
         send("PATCH", "/v1/record/sessions/ann", r#"{"remove": ["seen"]}"#).expect(200);
         let batch = json!([{"update_record": {"table": "sessions", "key": "ann", "set": {"seen": 2}}}]);
         assert!(send("POST", "/v1/batch", &batch.to_string()).json()[0]["stored"].is_object());
@@ -125,8 +114,8 @@ fn updates_keep_the_expiry_and_a_touch_changes_only_that() {
         assert_eq!([expiry("sessions", "ann"), expiry("tokens.cas", "ann")], before);
     }
 
-    run("put bob a --table sessions").expect_code(0);
-    run("put bob b --table sessions --sibling --ttl 10d").expect_code(0);
+    cluster.as_app("put bob a --table sessions").expect_code(0);
+    cluster.as_app("put bob b --table sessions --sibling --ttl 10d").expect_code(0);
     let end = expiry("sessions", "bob").into_iter().max_by_key(Json::to_string).expect("the item exists");
     let end_text = end.as_str().expect("expected a timestamp");
     for (table, key, count) in [("sessions", "ann", 1), ("sessions", "bob", 2), ("tokens.cas", "ann", 1)] {
@@ -134,17 +123,17 @@ fn updates_keep_the_expiry_and_a_touch_changes_only_that() {
         let touched = send("PATCH", &format!("/v1/kv/{table}/{key}?expires_at={end_text}"), "").expect(200);
         assert_eq!(touched.json(), json!({"touched": count}));
         assert_eq!(expiry(table, key), vec![end.clone(); count]);
-        run(&format!("touch {key} --table {table} --ttl never")).expect_code(0);
+        cluster.as_app(&format!("touch {key} --table {table} --ttl never")).expect_code(0);
         assert_eq!(expiry(table, key), vec![Json::Null; count]);
         let batch = json!([{"touch": {"table": table, "key": key, "ttl_ms": 3_600_000}}]);
         assert_eq!(send("POST", "/v1/batch", &batch.to_string()).json(), json!([{"touched": count}]));
         assert!(expiry(table, key).iter().all(Json::is_string));
         assert_eq!(versions(table, key, "value"), values);
 
-        run(&format!("delete {key} --table {table}")).expect_code(0);
+        cluster.as_app(&format!("delete {key} --table {table}")).expect_code(0);
         let touch = client.touch(address(table, key), Ttl::Forever).send();
         assert_eq!(runtime.block_on(touch).expect("the request failed"), 0);
         send("PATCH", &format!("/v1/kv/{table}/{key}?ttl_ms=1000"), "").expect_error(404, "not_found", &[]);
-        run(&format!("touch {key} --table {table} --ttl 1h")).expect_code(4);
+        cluster.as_app(&format!("touch {key} --table {table} --ttl 1h")).expect_code(4);
     }
 }

@@ -3,7 +3,6 @@
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
-use crate::formats::admin;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::command::CliCommand;
 use crate::support::process::{Process, Signal};
@@ -21,7 +20,7 @@ fn commit_with_the_new_node_paused() -> (TestCluster, Process, CliCommand) {
     cluster.wait_ready(&[0, 1, 2]);
     cluster.nodes[2].kill();
     let change =
-        admin(&cluster, &format!("cluster change --remove n3 --dead --add n4={} --timeout 3s", cluster.address(3)));
+        cluster.admin(&format!("cluster change --remove n3 --dead --add n4={} --timeout 3s", cluster.address(3)));
     let plan = change.clone().run().expect_code(0).text();
     let layout = plan.split("--commit ").nth(1).expect("a plan ends with its ID").trim();
     let commit = change.args(["--commit", layout]);

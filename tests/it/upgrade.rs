@@ -13,7 +13,7 @@ use quorate_protocol::wire::{Hello, Kind};
 use serde_json::{Value as Json, json};
 use tokio::runtime::Runtime;
 
-use crate::formats::{NEXT_LEVEL_VARIABLE, TOO_OLD, admin, assert_prints, call, roster, spec, stop, storage_format};
+use crate::formats::{NEXT_LEVEL_VARIABLE, TOO_OLD, assert_prints, call, roster, spec, storage_format};
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::change;
 use crate::support::backup::random_bytes;
@@ -54,7 +54,7 @@ pub(crate) fn start_upgraded(members: usize) -> TestCluster {
 
 /// Returns `quorate cluster enable-formats` of the new release.
 fn enable_formats(cluster: &TestCluster) -> CliCommand {
-    admin(cluster, "cluster enable-formats").env(NEXT_LEVEL_VARIABLE, "1")
+    cluster.admin("cluster enable-formats").env(NEXT_LEVEL_VARIABLE, "1")
 }
 
 /// Sends one phase to one node, like a command that is killed afterward.
@@ -242,13 +242,13 @@ fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
                 load.stop(&mut cluster, node, Signal::TERM);
                 load.start(&mut cluster, node, release);
                 // Every node rewrites its metadata, which the other release must read.
-                admin(&cluster, &format!("access grant shop read table:t{pass}{node}")).run().expect_code(0);
+                cluster.as_admin(&format!("access grant shop read table:t{pass}{node}")).expect_code(0);
             }
         }
         enable_with_a_kill_at_each_stage(&mut cluster, load);
     });
     assert_eq!([0, 1, 2].map(|node| storage_format(&cluster, node)), [13; 3]);
-    let grants = admin(&cluster, "access list shop").run().expect_code(0).text();
+    let grants = cluster.as_admin("access list shop").expect_code(0).text();
     for pass in 0..3 {
         assert!((0..3).all(|node| grants.contains(&format!("table:t{pass}{node}"))), "a grant was lost:\n{grants}");
     }
@@ -265,7 +265,7 @@ fn enable_with_a_kill_at_each_stage(cluster: &mut TestCluster, load: &Load) {
 
     // Between raising its FORMAT file and storing the metadata.
     load.stop(cluster, 0, Signal::KILL);
-    fs::write(cluster.path("n1/rocksdb/FORMAT"), "13\n").expect("failed to write the file");
+    cluster.write("n1/rocksdb/FORMAT", "13\n");
     load.start(cluster, 0, NEW);
 
     // After the check, while the others are prepared. It is even rolled back, which its disk still allows.
@@ -299,12 +299,12 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
         start(&mut cluster, node, release);
     }
     let members = [0, 1, 2].map(|node| format!("n{}={}", node + 1, cluster.address(node)));
-    let create = CliCommand::new().current_dir(&cluster.path("")).env(NEXT_LEVEL_VARIABLE, "1");
+    let create = cluster.without_profile().env(NEXT_LEVEL_VARIABLE, "1");
     let create = create.args("cluster create --admin ops --partitions 2 --timeout 60s".split(' ')).args(members);
     assert_prints(create, "format level 4, because some nodes are older");
     cluster.grant_app(3);
     cluster.wait_ready(&[0, 1, 2]);
-    assert_prints(admin(&cluster, "status"), "format level: 4; upgrade n2, n3");
+    assert_prints(cluster.admin("status"), "format level: 4; upgrade n2, n3");
     let output = enable_formats(&cluster).run().expect_code(1);
     output.expect_stderr(&["nothing was changed", &format!("n2: {TOO_OLD}"), &format!("n3: {TOO_OLD}")]);
     assert_eq!(storage_format(&cluster, 0), 12);
@@ -314,7 +314,7 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     (1..3).for_each(|node| start(&mut cluster, node, NEW));
     cluster.wait_ready(&[0, 1, 2]);
     assert_prints(enable_formats(&cluster), "format level 5 is now enabled on 3 members");
-    let add = admin(&cluster, &format!("cluster change --add n4={}", cluster.address(3)));
+    let add = cluster.admin(&format!("cluster change --add n4={}", cluster.address(3)));
     add.run().expect_code(1).expect_stderr(&["cannot add n4; nothing was changed", TOO_OLD]);
 
     cluster.nodes[2].kill();
@@ -333,12 +333,6 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     assert_eq!(storage_format(&cluster, 2), 13);
 }
 
-/// Returns the addresses of the control port and the shard port of n1.
-fn ports(cluster: &TestCluster) -> [SocketAddr; 2] {
-    let control = cluster.address(0);
-    [control, (control.ip(), control.port() + 1).into()]
-}
-
 /// Connects as the node n2 of `release`, which has not prepared the new level.
 async fn connect_as_n2(cluster: &TestCluster, to: SocketAddr, release: FormatLevel) -> Result<RawConnection, String> {
     let credentials = cluster.credentials("n2");
@@ -350,7 +344,7 @@ async fn connect_as_n2(cluster: &TestCluster, to: SocketAddr, release: FormatLev
 fn command_names_each_member_that_is_down_and_changes_nothing() {
     let mut cluster = start_upgraded(3);
     enable_formats(&cluster).args(["--admin", "app"]).run().expect_code(8);
-    (1..3).for_each(|node| stop(&mut cluster, node));
+    (1..3).for_each(|node| cluster.nodes[node].stop_cleanly());
     let output = enable_formats(&cluster).args(["--timeout", "2s"]).run();
     output.expect_code(1).expect_stderr(&["nothing was changed", "\n  n2: ", "\n  n3: "]);
     assert_eq!(storage_format(&cluster, 0), 12);
@@ -359,22 +353,22 @@ fn command_names_each_member_that_is_down_and_changes_nothing() {
 #[test]
 fn interrupted_command_is_reported_completed_and_audited() {
     let cluster = start_upgraded(3);
-    assert_prints(admin(&cluster, "status"), "format level: 4; once no rollback is needed, run");
+    assert_prints(cluster.admin("status"), "format level: 4; once no rollback is needed, run");
     send_phase(&cluster, 1, PREPARE);
-    assert_prints(admin(&cluster, "status"), "format level: 4; level 5 is only prepared");
-    admin(&cluster, "cluster enable-formats").run().expect_code(1).expect_stderr(&["upgrade this command"]);
+    assert_prints(cluster.admin("status"), "format level: 4; level 5 is only prepared");
+    cluster.as_admin("cluster enable-formats").expect_code(1).expect_stderr(&["upgrade this command"]);
     for changed in [true, false] {
         let summary = enable_formats(&cluster).args(["--json"]).run().expect_code(0).json();
         let members = ["n1", "n2", "n3"];
         assert_eq!(summary, json!({ "format_level": 5, "changed": changed, "members": members }));
     }
-    assert_eq!(admin(&cluster, "status --json").run().json()["format_level"], 5);
+    assert_eq!(cluster.as_admin("status --json").json()["format_level"], 5);
     for node in 0..3 {
         assert_eq!(storage_format(&cluster, node), 13);
         assert!(!cluster.nodes[node].log().contains("link down"));
     }
     wait_for("the audit log has the command", || {
-        let text = admin(&cluster, "audit").run().text();
+        let text = cluster.as_admin("audit").text();
         if text.contains("n1,n2,n3  cluster.enable_formats  enable level 5  ok") { Ok(()) } else { Err(text) }
     });
 }
@@ -391,9 +385,9 @@ fn i22_failure_to_raise_the_format_file_enables_no_member() {
 #[test]
 fn i22_older_node_is_disconnected_and_unprepared_node_gets_no_data_session() {
     let mut cluster = start_upgraded(2);
-    stop(&mut cluster, 1);
+    cluster.nodes[1].stop_cleanly();
     let runtime = runtime();
-    let open = ports(&cluster).map(|port| runtime.block_on(connect_as_n2(&cluster, port, OLD)).unwrap());
+    let open = cluster.quic_ports(0).map(|port| runtime.block_on(connect_as_n2(&cluster, port, OLD)).unwrap());
     send_phase(&cluster, 0, PREPARE);
     for connection in open {
         assert!(runtime.block_on(connection.closed()).contains(TOO_OLD));
@@ -401,11 +395,10 @@ fn i22_older_node_is_disconnected_and_unprepared_node_gets_no_data_session() {
     let ping = |port, release| {
         runtime.block_on(async {
             let mut connection = connect_as_n2(&cluster, port, release).await?;
-            connection.send(&frame(Kind::Ping, 1, Bytes::new())).await;
-            connection.next().await
+            connection.call(&frame(Kind::Ping, 1, Bytes::new())).await
         })
     };
-    let [control, shard] = ports(&cluster);
+    let [control, shard] = cluster.quic_ports(0);
     for port in [control, shard] {
         assert!(ping(port, OLD).unwrap_err().contains(NO_COMMON_VERSION));
     }
@@ -416,11 +409,11 @@ fn i22_older_node_is_disconnected_and_unprepared_node_gets_no_data_session() {
 #[test]
 fn member_with_a_disk_from_before_enabling_adopts_the_level() {
     let mut cluster = start_upgraded(2);
-    stop(&mut cluster, 1);
+    cluster.nodes[1].stop_cleanly();
     shell("cp -a n2 copy", &cluster.path("")).expect_code(0);
     cluster.start_node(1);
     enable_formats(&cluster).run().expect_code(0);
-    stop(&mut cluster, 1);
+    cluster.nodes[1].stop_cleanly();
     shell("rm -r n2 && mv copy n2", &cluster.path("")).expect_code(0);
     cluster.start_node(1);
     cluster.wait_connected(&[0, 1]);

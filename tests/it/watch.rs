@@ -13,7 +13,7 @@ use quorate_client::Client;
 use serde_json::{Value as Json, json};
 use tokio::runtime::Runtime;
 
-use crate::rebalance::{change, progress};
+use crate::rebalance::{change, wait_until_done};
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
 use crate::support::command::{CommandOutput, shell};
 use crate::support::process::{PROGRAM, Process, Signal};
@@ -118,10 +118,6 @@ fn values(change: &Json) -> Vec<String> {
     values
 }
 
-fn run(cluster: &TestCluster, line: &str) -> CommandOutput {
-    cluster.quorate().args(line.split(' ')).run()
-}
-
 /// Returns the cursor in the last line of a successful watch.
 fn last_cursor(output: CommandOutput) -> String {
     text(&parse(output.expect_code(0).text().lines().last().expect("expected a checkpoint"))["cursor"])
@@ -135,27 +131,14 @@ fn single_node() -> TestCluster {
 fn start_with_seeds(nodes: usize) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes, shards: 2, partitions: 8, ..ClusterOptions::SMALL });
     let seeds: Vec<String> = (0..3).map(|node| cluster.address(node).to_string()).collect();
-    for node in 0..3 {
-        cluster.nodes[node].set_env("QUORATE_SEEDS", seeds.join(","));
-        cluster.start_node(node);
-    }
-    cluster.create_with_nodes(3, &[]).expect_code(0);
-    cluster.wait_ready(&[0, 1, 2]);
+    (0..3).for_each(|node| cluster.nodes[node].set_env("QUORATE_SEEDS", seeds.join(",")));
+    cluster.launch_first(3, &[]);
     cluster
 }
 
 fn replace_disk(cluster: &mut TestCluster, node: usize) {
     crate::rejoin::restart_empty(cluster, node);
     cluster.wait_ready(&[0, 1, 2]);
-}
-
-/// Commits a cluster change, and waits until its partitions have moved.
-fn rebalance(cluster: &TestCluster, arguments: &[&str]) {
-    change(cluster, arguments);
-    wait_for_slowly("all replicas are in place", || {
-        let progress = progress(cluster);
-        if progress["done"] == true { Ok(()) } else { Err(progress.to_string()) }
-    });
 }
 
 /// Puts a value or deletes the item, and repeats that until it is acknowledged.
@@ -172,11 +155,11 @@ fn watch_resumes_from_its_cursor_and_refuses_a_wrong_one() {
     const WATCH: &str = "watch --table t --prefix eu/ --snapshot --cursor-file cursor --exit-after";
     let cluster = single_node();
     for line in ["put eu/old 1", "put us/old 1", "put eu/gone 1", "delete eu/gone"] {
-        run(&cluster, &format!("{line} --table t")).expect_code(0);
+        cluster.as_app(&format!("{line} --table t")).expect_code(0);
     }
-    let snapshot = run(&cluster, &format!("{WATCH} snapshot"));
+    let snapshot = cluster.as_app(&format!("{WATCH} snapshot"));
     let [old] = &changes(&snapshot.text())[..] else { panic!("{snapshot}") };
-    let mut expected = run(&cluster, "get eu/old --table t --json").json();
+    let mut expected = cluster.as_app("get eu/old --table t --json").json();
     let fields = [("type", json!("change")), ("key", json!("eu/old")), ("sort", json!("")), ("deleted", json!(false))];
     for (name, value) in fields {
         expected[name] = value;
@@ -187,24 +170,24 @@ fn watch_resumes_from_its_cursor_and_refuses_a_wrong_one() {
 
     // The key is "eu/" and the byte 255.
     for line in ["put us/new 2", "put ZXUv/w== 2 --sort /g== --base64"] {
-        run(&cluster, &format!("{line} --table t")).expect_code(0);
+        cluster.as_app(&format!("{line} --table t")).expect_code(0);
     }
     let by_argument = format!("watch --table t --base64 --prefix ZXUv --cursor {cursor} --exit-after 1");
     for line in [&format!("{WATCH} 1"), &by_argument] {
-        let output = run(&cluster, line).expect_code(0);
+        let output = cluster.as_app(line).expect_code(0);
         let [new] = &changes(&output.text())[..] else { panic!("{output}") };
         assert_eq!([&new["key_base64"], &new["sort_base64"]], ["ZXUv/w==", "/g=="]);
     }
 
     for (line, reason) in [("--table u --prefix eu/", "belongs to table"), ("--table t", "another prefix")] {
-        run(&cluster, &format!("watch {line} --cursor-file cursor")).expect_code(2).expect_stderr(&[reason]);
+        cluster.as_app(&format!("watch {line} --cursor-file cursor")).expect_code(2).expect_stderr(&[reason]);
     }
     for contents in ["", &cursor[..cursor.len() - 4]] {
-        fs::write(cluster.path("cursor"), contents).unwrap();
-        run(&cluster, &format!("{WATCH} 0")).expect_code(2).expect_stderr(&["invalid cursor", "remove that file"]);
+        cluster.write("cursor", contents);
+        cluster.as_app(&format!("{WATCH} 0")).expect_code(2).expect_stderr(&["invalid cursor", "remove that file"]);
         assert_eq!(fs::read_to_string(cluster.path("cursor")).unwrap(), contents);
     }
-    run(&cluster, &format!("watch --prefix {}", "k".repeat(1_025))).expect_code(2).expect_stderr(&["1024"]);
+    cluster.as_app(&format!("watch --prefix {}", "k".repeat(1_025))).expect_code(2).expect_stderr(&["1024"]);
 }
 
 /// Regression test: the checkpoints of a watch that reached one node looked like those of a healthy one.
@@ -241,9 +224,9 @@ fn watch_begins_while_two_of_five_nodes_are_down() {
         let events = shell(&curl, &cluster.path("")).text();
         if events.contains("event: checkpoint") { Ok(()) } else { Err(events) }
     });
-    let cursor = last_cursor(run(&cluster, "watch --table t --exit-after 0"));
+    let cursor = last_cursor(cluster.as_app("watch --table t --exit-after 0"));
     cluster.start_node(3);
-    run(&cluster, &format!("watch --table t --cursor {cursor}")).expect_code(9);
+    cluster.as_app(&format!("watch --table t --cursor {cursor}")).expect_code(9);
 }
 
 #[test]
@@ -251,7 +234,7 @@ fn watch_begins_while_two_of_five_nodes_are_down() {
 fn watch_ends_on_a_signal_or_a_closed_pipe_without_passing_unwritten_changes() {
     let cluster = single_node();
     let mut watcher = Watcher::start(&cluster, "client.toml", "t");
-    run(&cluster, "watch --table t --cursor-file t.cursor").expect_code(1).expect_stderr(&["another process"]);
+    cluster.as_app("watch --table t --cursor-file t.cursor").expect_code(1).expect_stderr(&["another process"]);
     watcher.stop(Signal::INT);
     let cursor = fs::read(cluster.path("t.cursor")).unwrap();
 
@@ -279,13 +262,13 @@ fn watch_ends_on_a_signal_or_a_closed_pipe_without_passing_unwritten_changes() {
 #[ignore = "system"]
 fn cursor_of_another_cluster_is_refused() {
     let mut cluster = single_node();
-    let watch = format!("watch --cursor {}", last_cursor(run(&cluster, "watch --exit-after 0")));
-    run(&single_node(), &watch).expect_code(2).expect_stderr(&["belongs to another cluster"]);
+    let watch = format!("watch --cursor {}", last_cursor(cluster.as_app("watch --exit-after 0")));
+    single_node().as_app(&watch).expect_code(2).expect_stderr(&["belongs to another cluster"]);
 
     // The same certificates give a new cluster the same cluster ID and node IDs.
     cluster.kill_and_wipe(0);
     cluster.launch();
-    run(&cluster, &watch).expect_code(2).expect_stderr(&["belongs to another cluster"]);
+    cluster.as_app(&watch).expect_code(2).expect_stderr(&["belongs to another cluster"]);
 }
 
 #[test]
@@ -294,13 +277,13 @@ fn expiry_is_delivered() {
     let mut cluster = deletes::start(3, "1h");
     let mut watchers = ["t.cas", "t"].map(|table| Watcher::start(&cluster, "client.toml", table));
     for watcher in &mut watchers {
-        run(&cluster, &format!("put k v --ttl 10m --table {}", watcher.table)).expect_code(0);
+        cluster.as_app(&format!("put k v --ttl 10m --table {}", watcher.table)).expect_code(0);
         watcher.wait_for_values("k", &["v"]);
         assert!(watcher.changes()[0]["versions"][0]["expires_at"].is_string());
     }
     // A request that finds a linearizable item expired deletes it at once.
-    run(&cluster, "put short v --ttl 2s --table t.cas").expect_code(0);
-    wait_for_slowly("the value expires", || run(&cluster, "get short --table t.cas").check_code(4));
+    cluster.as_app("put short v --ttl 2s --table t.cas").expect_code(0);
+    wait_for_slowly("the value expires", || cluster.as_app("get short --table t.cas").check_code(4));
     watchers[0].wait_for_values("short", &[]);
 
     // The clocks jump by 20 minutes.
@@ -316,10 +299,10 @@ fn expiry_is_delivered() {
 fn delete_is_delivered_after_its_tombstone_is_gone() {
     let cluster = deletes::start(3, "1s");
     let mut watcher = Watcher::start(&cluster, "client.toml", "default");
-    run(&cluster, "put k v -w 3").expect_code(0);
+    cluster.as_app("put k v -w 3").expect_code(0);
     watcher.wait_for_values("k", &["v"]);
     watcher.stop(Signal::TERM);
-    run(&cluster, "delete k").expect_code(0);
+    cluster.as_app("delete k").expect_code(0);
     deletes::wait_until_purged(&cluster);
     watcher.resume();
     watcher.wait_for_values("k", &[]);
@@ -332,15 +315,15 @@ fn two_lost_logs_expire_the_cursor() {
     let mut watcher = Watcher::start(&cluster, "client.toml", "t");
     watcher.stop(Signal::TERM);
     let before = fs::read(cluster.path("t.cursor")).unwrap();
-    run(&cluster, "put k v --table t").expect_code(0);
+    cluster.as_app("put k v --table t").expect_code(0);
     replace_disk(&mut cluster, 0);
     watcher.resume();
     watcher.wait_for_values("k", &["v"]);
 
     replace_disk(&mut cluster, 1);
     assert_eq!(watcher.process.wait().code(), Some(9));
-    fs::write(cluster.path("t.cursor"), before).unwrap();
-    let output = run(&cluster, "watch --table t --snapshot --cursor-file t.cursor");
+    cluster.write("t.cursor", before);
+    let output = cluster.as_app("watch --table t --snapshot --cursor-file t.cursor");
     output.expect_code(9).expect_stderr(&["the cursor has expired", "remove that file"]);
 
     fs::remove_file(cluster.path("t.cursor")).unwrap();
@@ -378,7 +361,8 @@ fn node_down_or_moved_does_not_rewind() {
     watcher.stop(Signal::TERM);
     watcher.resume();
     cluster.start_node(3);
-    rebalance(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
+    change(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
+    wait_until_done(&cluster);
     put("k", 4);
     watcher.wait_for_values("k", &["4"]);
     let moved = changes(&watcher.process.log());
@@ -441,8 +425,10 @@ fn mirror_equals_its_table_after_kills_a_lost_disk_and_ring_changes() {
         replace_disk(&mut cluster, 1);
         watchers.iter_mut().for_each(Watcher::resume);
         cluster.start_node(3);
-        rebalance(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
-        rebalance(&cluster, &["--remove", "n3"]);
+        change(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
+        wait_until_done(&cluster);
+        change(&cluster, &["--remove", "n3"]);
+        wait_until_done(&cluster);
         wait_for_writes();
         watchers
     });

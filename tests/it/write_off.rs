@@ -10,7 +10,6 @@ use quorate_report::findings::FindingKind::{HealingReady, NodeOut};
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 
-use crate::corruption::stop;
 use crate::findings::wait_for_agreement;
 use crate::full_disk::SmallDisk;
 use crate::rebalance::REBALANCE_TIMEOUT;
@@ -44,7 +43,7 @@ pub(crate) fn wait_for_all_copies(cluster: &TestCluster, nodes: &[usize], partit
 pub(crate) fn wait_for_audit(cluster: &TestCluster, node: usize, event: &str) {
     let name = NAMES[node];
     wait_for_within(REBALANCE_TIMEOUT, &format!("{name} is {event}"), || {
-        let audit = cluster.command("admin.toml").arg("audit").run().text();
+        let audit = cluster.as_admin("audit").text();
         let mentions_node = |line: &&str| {
             line.contains("cluster.heal")
                 && ["out", "written off", "back"].iter().any(|event| line.contains(&format!("{name} {event}")))
@@ -64,7 +63,7 @@ pub(crate) fn wait_for_audit(cluster: &TestCluster, node: usize, event: &str) {
 pub(crate) fn wait_until_written_off(cluster: &TestCluster, node: usize) {
     wait_for_audit(cluster, node, "written off");
     wait_for_slowly("status shows the write-off", || {
-        let output = cluster.command("admin.toml").args(["status", "--json", "--timeout", "1s"]).run();
+        let output = cluster.as_admin("status --json --timeout 1s");
         let status: Json = serde_json::from_slice(&output.stdout).map_err(|_| output.to_string())?;
         let shows_write_off = |finding: &Json| {
             let summary = finding["summary"].as_str().expect("a finding has a summary");
@@ -87,9 +86,8 @@ struct CheckedCluster {
 impl CheckedCluster {
     fn start(disk: &SmallDisk) -> Self {
         let mut cluster = TestCluster::prepare(ClusterOptions { nodes: NAMES.len(), ..ClusterOptions::SMALL });
-        let seed = cluster.address(0).to_string();
+        cluster.set_seeds(1);
         for (name, node) in NAMES.iter().zip(&mut cluster.nodes) {
-            node.set_env("QUORATE_SEEDS", seed.clone());
             node.set_env("QUORATE_DATA_DIR", path_string(&disk.path(name)));
         }
         cluster.set_purge_after("2s");
@@ -131,7 +129,7 @@ impl CheckedCluster {
     /// Kills a node while it has hints for n1, and returns its index.
     fn kill_with_hints(&mut self) -> usize {
         let cluster = &mut self.site.cluster;
-        stop(cluster, 0);
+        cluster.nodes[0].stop_cleanly();
         for (table, key) in self.items.keys().filter(|(table, _)| *table == ORDINARY) {
             cluster.http(1).put(&format!("{}?quorum=sloppy&w=3", item_path(table, key)), None, b"old").expect(200);
         }

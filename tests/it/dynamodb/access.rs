@@ -13,7 +13,6 @@ use serde_json::{Value as Json, json};
 use crate::access::{Connection, DENIED, ONE_NODE, add_carol, as_carol, partitions, scan};
 use crate::access_web::{access, http_client};
 use crate::audit::wait_for_last_lines;
-use crate::formats::admin;
 use crate::support::backup::Repository;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::dynamodb::{DynamoDbClient, DynamoDbError, STREAM_OPERATIONS};
@@ -332,7 +331,7 @@ fn storage_quota_refuses_only_growth_and_follows_the_name() {
     const BYTES: usize = 10 * 1024;
     let (cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::SMALL);
     let client = &clients[1];
-    let set_quota = |size| admin(&cluster, &format!("quota set dynamodb:Orders {size}")).run().expect_code(0);
+    let set_quota = |size| cluster.as_admin(&format!("quota set dynamodb:Orders {size}")).expect_code(0);
     let wait_for_items = |items: usize| {
         wait_for_slowly("the node knows the usage", || {
             let page = cluster.http(1).get("/metrics").to_string();
@@ -400,7 +399,7 @@ fn rate_quota_throttles_only_its_principal() {
     let (cluster, owner) = start();
     owner.create_table("Orders");
     let shop = cluster.dynamodb_clients("shop", "write dynamodb:Orders").remove(0);
-    admin(&cluster, "quota set principal:shop 1").run().expect_code(0);
+    cluster.as_admin("quota set principal:shop 1").expect_code(0);
     let results: Vec<_> = (0..20).map(|id| put(&shop, "Orders", &id.to_string(), 1)).collect();
     let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
     assert!(!errors.is_empty() && errors.iter().all(|error| error.name == "ThrottlingException"), "{errors:?}");

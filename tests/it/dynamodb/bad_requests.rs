@@ -84,7 +84,7 @@ fn key_id_alone_gains_no_access_and_uses_up_no_quota() {
     let (mut cluster, clients) = TestCluster::start_with_dynamodb(ONE_NODE);
     let owner = &clients[0];
     let forger = DynamoDbClient { secret: "guessed".to_owned(), ..owner.clone() };
-    cluster.quorate().args("quota set principal:app 10 --admin ops".split(' ')).run().expect_code(0);
+    cluster.as_app("quota set principal:app 10 --admin ops").expect_code(0);
     // These uploads claim more than a principal may hold, and never arrive.
     let _stalled: Vec<_> = (0..20).map(|_| start_request(&forger, BODY_BYTES_MAX)).collect();
     for _ in 0..200 {

@@ -40,7 +40,7 @@ fn index_is_built_online_and_expired_items_leave_it() {
     call("UpdateTimeToLive", json!({ "TableName": "things", "TimeToLiveSpecification": ttl }));
     wait_for_count(1);
     wait_for_slowly("the expired items are counted", || {
-        let count: f64 = (0..3).map(|node| cluster.http(node).metric("quorate_dynamodb_expired_items_total")).sum();
+        let count = cluster.total("quorate_dynamodb_expired_items_total");
         if count > 0.0 { Ok(()) } else { Err(format!("the count is {count}")) }
     });
 

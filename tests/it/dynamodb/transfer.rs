@@ -18,7 +18,7 @@ use crate::wait_for;
 /// Returns `quorate dynamodb ARGUMENTS`, with the key and the endpoints of `clients`.
 fn command(cluster: &TestCluster, clients: &[DynamoDbClient], arguments: &str) -> CliCommand {
     let urls: Vec<_> = clients.iter().map(|client| format!("http://{}", client.http.address)).collect();
-    let command = CliCommand::new().current_dir(&cluster.path("")).arg("dynamodb").args(arguments.split(' '));
+    let command = cluster.without_profile().arg("dynamodb").args(arguments.split(' '));
     let command = command.env("AWS_ACCESS_KEY_ID", &clients[0].key_id).env("AWS_SECRET_ACCESS_KEY", &clients[0].secret);
     command.env("AWS_ENDPOINT_URL_DYNAMODB", urls.join(","))
 }
@@ -66,7 +66,7 @@ fn every_attribute_type_survives_and_only_replace_overwrites_an_item() {
 fn killed_transfers_resume_despite_throttling_and_a_dead_node() {
     let (mut cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::SMALL);
     let slow = cluster.dynamodb_clients("slow", "write dynamodb:*");
-    crate::formats::admin(&cluster, "quota set principal:slow 20").run().expect_code(0);
+    cluster.as_admin("quota set principal:slow 20").expect_code(0);
     clients[0].create_table("source");
     clients[0].create_table("target");
     let fill = |item: fn(u32) -> Json| {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use quorate_client::{Client, ClientItemStore, TableName, Versions, Watch, WatchError, WatchEvent};
 use serde_json::{Value as Json, json};
@@ -14,6 +14,7 @@ use super::round::WORKLOADS;
 use crate::support::cluster::runtime;
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::http::HttpClient;
+use crate::support::lock;
 use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::s3::S3Client;
 use crate::wait_for_slowly;
@@ -171,11 +172,6 @@ async fn update_mirror(mut watch: Watch<ClientItemStore>, mirror: Arc<Mutex<Page
             Err(error) => panic!("the watch has ended: {error}"),
         }
     }
-}
-
-/// Locks a mutex even if a checker has panicked while holding it.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn table_name(name: &'static str) -> TableName {

@@ -79,10 +79,9 @@ const FAULT_SECONDS_MAX: u64 = 20;
 /// for 15 minutes, and have no setting.
 const PLATEAU_MINUTES_MIN: u64 = 30;
 /// The smallest caches and short retention times, so that all of them reach their limits early.
-const SETTINGS: [(&str, &str); 6] = [
+const SETTINGS: [(&str, &str); 5] = [
     ("QUORATE_DURABILITY", "sync"),
     ("QUORATE_FEED_RETENTION", "5m"),
-    ("QUORATE_S3_TLS", "off"),
     ("QUORATE_STORAGE_BLOCK_CACHE", "8 MiB"),
     ("QUORATE_STORAGE_ITEM_CACHE", "1 MiB"),
     ("QUORATE_STORAGE_WRITE_BUFFERS", "16 MiB"),
@@ -144,20 +143,15 @@ impl FaultInjector {
         let members = scenario.members;
         let mut cluster = ProxiedCluster::prepare_nodes(NAMES.len());
         load_shim(&mut cluster);
-        cluster.enable_dynamodb();
+        cluster.enable_all_apis();
         cluster.set_purge_after(&format!("{}s", PURGE_AFTER.as_secs()));
-        for node in 0..NAMES.len() {
-            let s3 = cluster.s3_address(node).to_string();
-            for (name, value) in SETTINGS.into_iter().chain([("QUORATE_S3_LISTEN", s3.as_str())]) {
-                cluster.nodes[node].set_env(name, value);
-            }
+        for (name, value) in SETTINGS {
+            cluster.nodes.iter_mut().for_each(|node| node.set_env(name, value));
         }
-        cluster.write_profile("admin.toml", "ops");
-        (0..members).for_each(|node| cluster.start_node(node));
+
         let flags = ["--partitions", &PARTITIONS.to_string(), "--set=heal_after=1m", "--set=backup_interval=1m"];
-        cluster.create_with_nodes(members, &flags).expect_code(0);
-        let members: Vec<_> = (0..members).collect();
-        cluster.wait_ready(&members);
+        cluster.launch_first(members, &flags);
+        let members = (0..members).collect();
         let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         Self { cluster, members, stale_prefixes: BTreeMap::new(), scenario, repository: Repository::local(), rng }
     }

@@ -17,10 +17,11 @@ use quorate_history::register::{self, Change, Condition, RegisterHistory};
 use quorate_history::{Exception, ItemHistory, Policy, Quorum, Read, Write};
 use serde_json::Value as Json;
 
-use super::load::{BUCKET, Load, NodeClients, PAGES, lock, number, table_name, text};
+use super::load::{BUCKET, Load, NodeClients, PAGES, number, table_name, text};
 use crate::cas_chaos::{applied, random_below, settle, state_of};
 use crate::support::backup::{elements, random_bytes};
 use crate::support::http::{HttpResponse, item_path};
+use crate::support::lock;
 use crate::support::s3::S3Client;
 use crate::support::strict_workload::{SHARED_TABLE, StrictWorkload};
 use crate::support::workload::address;

@@ -15,15 +15,13 @@ const POLICY: &[u8] = br#"{"Statement":
 fn configuration_takes_effect_and_public_reads_need_a_quorum() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("bucket_config.py");
-    let expired: f64 = (0..3).map(|node| s3.cluster.http(node).metric("quorate_object_expirations_total")).sum();
+    let expired = s3.cluster.total("quorate_object_expirations_total");
     assert!(expired > 0.0);
 
     // Without a quorum, even a denial is not served from the cache.
     let anonymous = s3_client(&s3.cluster, "app").http;
     anonymous.get("/site/pub/a").expect(403);
-    for node in 1..3 {
-        s3.cluster.nodes[node].kill();
-    }
+    (1..3).for_each(|node| s3.cluster.nodes[node].kill());
     wait_for("the cache expires", || {
         let response = anonymous.get("/site/pub/a");
         if response.status == 503 { Ok(()) } else { Err(response.expect(403).to_string()) }

@@ -23,7 +23,7 @@ fn run_phase(s3: &S3Cluster, phase: &str) {
 #[ignore = "system"]
 fn i3_attempts_in_the_buffers_of_a_frozen_node_undo_no_later_write() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
-    s3.cluster.command("admin.toml").args(["table", "create", "latest", "--conflicts", "lww"]).run().expect_code(0);
+    s3.cluster.as_admin("table create latest --conflicts lww").expect_code(0);
     let key = serde_json::json!({ "access_key": s3.id, "secret_key": s3.secret });
     let frozen = S3Client::new(s3.cluster.s3_address(0), &key);
     frozen.request("PUT", "/files", None, b"").expect(200);

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use quorate_frontend::NodeItemStore;
 
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
-use crate::support::command::{CliCommand, CommandOutput, shell_with_timeout};
+use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::command::{CommandOutput, shell_with_timeout};
 use crate::support::fault_proxy::{LinkFault, ProxyPeer};
 use crate::support::http::HttpClient;
 use crate::support::process::Signal;
@@ -40,14 +40,12 @@ impl S3Cluster {
 
     /// Starts a prepared cluster. `tls` returns the TLS settings of each node's `[s3]` section.
     fn start_with(mut cluster: TestCluster, tls: impl Fn(usize) -> &'static str) -> Self {
-        for (node, name) in NAMES.iter().enumerate().take(cluster.nodes.len()) {
+        for node in 0..cluster.nodes.len() {
             let section = format!("[s3]\nlisten = \"{}\"\n{}\n", cluster.s3_address(node), tls(node));
-            let file = cluster.path(&format!("{name}.toml"));
-            fs::write(file, cluster.config(node) + &section).expect("failed to write the config");
+            cluster.write_config(node, cluster.config(node) + &section);
         }
-        cluster.write_profile("admin.toml", "ops");
         cluster.launch();
-        let added = cluster.command("admin.toml").args(["access", "key", "add", "app", "--json"]).run();
+        let added = cluster.as_admin("access key add app --json");
         let key = added.expect_code(0).json();
         let text = |name: &str| key[name].as_str().expect("expected a string").to_owned();
         Self { id: text("access_key"), secret: text("secret_key"), cluster }
@@ -133,7 +131,7 @@ fn encryption_follows_the_setting_and_status_names_the_node_that_differs() {
     }
     let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"");
     s3.run_script("encryption.py");
-    let status = s3.cluster.command("admin.toml").arg("status").run();
+    let status = s3.cluster.as_admin("status");
     assert!(status.text().contains("storage.encrypted is false on n3; true on n1, n2"), "{status}");
 }
 
@@ -238,7 +236,7 @@ fn access_keys_grant_their_scope_on_every_node_until_revoked() {
 #[ignore = "system"]
 fn checksum_trailer_works_over_tls_and_plain_http_is_rejected() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
-    let cert = |line: &str| CliCommand::new().current_dir(&cluster.path("")).arg("cert").args(line.split(' ')).run();
+    let cert = |line: &str| cluster.without_profile().arg("cert").args(line.split(' ')).run();
     cert("--dir certs node n1 --host 127.0.0.1 --force").expect_code(0);
     cert("--dir public ca").expect_code(0);
     cert("--dir public node web --host 127.0.0.1").expect_code(0);
@@ -301,7 +299,7 @@ fn idle_connections_are_bounded_and_do_not_block_new_clients() {
 fn concurrent_part_uploads_leave_one_manifest_version() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("parts.py");
-    let listed = s3.cluster.quorate().args(["range", "vault", "--table", "quorate.objects.cas", "--json"]).run();
+    let listed = s3.cluster.as_app("range vault --table quorate.objects.cas --json");
     let items = listed.expect_code(0).text().lines().count();
     assert_eq!(items, 1, "only the manifest should remain after the upload");
 }
@@ -386,7 +384,7 @@ fn concurrent_delta_lake_appends_survive_node_crashes() {
         s3.cluster.start_node(node);
         s3.cluster.wait_all_ready();
     }
-    fs::write(s3.cluster.path("stop"), "").expect("failed to stop the writers");
+    s3.cluster.write("stop", "");
     println!("{}", writers.join().expect("the writers' thread panicked").expect_code(0).text());
 }
 

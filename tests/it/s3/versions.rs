@@ -6,7 +6,6 @@ use quorate_protocol::types::{OBJECT_GC_TABLE, OBJECTS_TABLE, VERSIONS_TABLE};
 
 use super::S3Cluster;
 use crate::clock_skew::{clock_shim, set_clock};
-use crate::formats::admin;
 use crate::objects::count_chunks;
 use crate::support::backup::{Repository, Site};
 use crate::support::cluster::{ClusterOptions, runtime};
@@ -139,7 +138,7 @@ fn acknowledged_versions_survive_crashes_and_gc_and_leave_nothing_once_deleted()
     writers.join().expect("the writers' thread panicked").expect_code(0);
     assert_eq!(acknowledged(), PUTS);
     // A scan lists the tombstones of chunks until they are purged.
-    admin(&s3.cluster, "cluster set purge_after=3s --allow-repeated-writes").run().expect_code(0);
+    s3.cluster.as_admin("cluster set purge_after=3s --allow-repeated-writes").expect_code(0);
 
     // Object GC abandons the uploads that the crashes have left after a week at most, and then waits for readers.
     let later = 8 * 24 * HOUR;

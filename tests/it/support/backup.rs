@@ -49,12 +49,8 @@ impl Site {
     }
 
     pub(crate) fn launch(mut cluster: TestCluster, partitions: u32) -> Self {
-        let section = format!("[s3]\nlisten = \"{}\"\ntls = \"off\"\n", cluster.s3_address(0));
-        fs::write(cluster.path("n1.toml"), cluster.config(0) + &section).expect("failed to write the config");
-        cluster.write_profile("admin.toml", "ops");
-        (0..cluster.nodes.len()).for_each(|node| cluster.start_node(node));
-        cluster.create_with(&["--partitions", &partitions.to_string()]).expect_code(0);
-        cluster.wait_all_ready();
+        cluster.write_config(0, cluster.config(0) + &cluster.s3_section(0));
+        cluster.launch_with(&["--partitions", &partitions.to_string()]);
         let key = cluster.access("key add app --json").expect_code(0).json();
         Self::new(cluster, &key)
     }
@@ -67,7 +63,7 @@ impl Site {
 
     /// Returns a command of the administrator. The arguments in `line` are separated by spaces.
     pub(crate) fn command(&self, line: &str) -> CliCommand {
-        self.cluster.command("admin.toml").args(line.split(' '))
+        self.cluster.admin(line)
     }
 
     /// Runs a command of the administrator, and asserts that it succeeds.
@@ -275,9 +271,10 @@ pub(crate) fn id(summary: &Json) -> String {
 
 /// Returns incompressible bytes.
 pub(crate) fn random_bytes(seed: u64, count: usize) -> Vec<u8> {
-    let words: Vec<_> =
-        (0..count / 16).map(|word| xxh3_128_with_seed(&word.to_le_bytes(), seed).to_le_bytes()).collect();
-    words.into_flattened()
+    let word = |index: usize| xxh3_128_with_seed(&index.to_le_bytes(), seed).to_le_bytes();
+    let mut bytes = (0..count.div_ceil(16)).map(word).collect::<Vec<_>>().into_flattened();
+    bytes.truncate(count);
+    bytes
 }
 
 /// Returns the sorted paths of all files below `directory`, relative to it.

@@ -12,6 +12,7 @@ use std::fs::{self, Permissions};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::thread;
 
 use quorate_bench::cluster::PortBlock;
 use quorate_client::{AdminClient, Client, ClientOptions, wall_clock_now};
@@ -24,9 +25,10 @@ use serde_json::Value as Json;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::command::CliCommand;
+use super::command::{CliCommand, CommandOutput};
+use super::fault_proxy::{FaultProxy, NodePorts};
 use super::http::{HttpClient, item_path};
-use super::process::Process;
+use super::process::{Process, Signal};
 use crate::{DEADLINE, wait_for};
 
 /// The bearer token of the principal `app`.
@@ -83,11 +85,21 @@ impl TestCluster {
 
     /// Starts all nodes, creates the cluster and waits until it is ready.
     pub(crate) fn launch(&mut self) {
-        (0..self.options.nodes).for_each(|node| self.start_node(node));
-        self.create().expect_code(0);
-        self.wait_all_ready();
+        self.launch_with(&[]);
         // Otherwise these writes would race with a test that stops a node and counts hints or requests.
         (0..self.options.nodes).for_each(|node| self.wait_audit_stored(node));
+    }
+
+    /// Starts all nodes, creates the cluster with additional arguments and waits until it is ready.
+    pub(crate) fn launch_with(&mut self, extra_args: &[&str]) {
+        self.launch_first(self.options.nodes, extra_args);
+    }
+
+    /// Like [`Self::launch_with`], but only the first `nodes` nodes are started and become members.
+    pub(crate) fn launch_first(&mut self, nodes: usize, extra_args: &[&str]) {
+        (0..nodes).for_each(|node| self.start_node(node));
+        self.create_with_nodes(nodes, extra_args).expect_code(0);
+        self.wait_ready(&(0..nodes).collect::<Vec<_>>());
     }
 
     /// Waits until a node's metrics, which may be 250 ms old, show no audit entries waiting for their table.
@@ -100,7 +112,7 @@ impl TestCluster {
         });
     }
 
-    /// Writes the certificates, configurations and client profile without starting any process.
+    /// Writes the certificates, configurations and client profiles without starting any process.
     pub(crate) fn prepare(options: ClusterOptions) -> Self {
         let dir =
             tempfile::Builder::new().prefix("quorate-it-").tempdir().expect("failed to create a temporary directory");
@@ -117,16 +129,25 @@ impl TestCluster {
         };
         let nodes = names.iter().map(node).collect();
         let cluster = Self { nodes, dir, ports, options, settings: Vec::new() };
-        for (node, name) in names.iter().enumerate() {
-            fs::write(cluster.path(&format!("{name}.toml")), cluster.config(node)).expect("failed to write the config");
-        }
+        (0..options.nodes).for_each(|node| cluster.write_config(node, cluster.config(node)));
         cluster.write_profile("client.toml", "app");
+        cluster.write_profile("admin.toml", "ops");
         cluster
     }
 
     /// Returns the path of a file in the cluster's directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
+    }
+
+    /// Writes a file in the cluster's directory.
+    pub(crate) fn write(&self, name: &str, contents: impl AsRef<[u8]>) {
+        fs::write(self.path(name), contents).unwrap_or_else(|error| panic!("failed to write {name}: {error}"));
+    }
+
+    /// Replaces a node's configuration file.
+    pub(crate) fn write_config(&self, node: usize, config: impl AsRef<[u8]>) {
+        self.write(&format!("{}.toml", ALL_NAMES[node]), config);
     }
 
     /// Returns the contents of a node's configuration file.
@@ -151,6 +172,11 @@ impl TestCluster {
     /// Returns the address for a node's S3 listener: the TCP port with the same number as its UDP control port.
     pub(crate) fn s3_address(&self, node: usize) -> SocketAddr {
         self.ports.control(node)
+    }
+
+    /// Returns the section of a node's configuration that enables its S3 API without TLS.
+    pub(crate) fn s3_section(&self, node: usize) -> String {
+        format!("[s3]\nlisten = \"{}\"\ntls = \"off\"\n", self.s3_address(node))
     }
 
     /// Returns the address for a node's DynamoDB listener: the TCP port after that for S3.
@@ -179,7 +205,7 @@ impl TestCluster {
              ca = \"certs/ca.crt\"\n",
             nodes.join(", ")
         );
-        fs::write(self.path(file), text).expect("failed to write the profile");
+        self.write(file, text);
     }
 
     /// Sets `purge_after` for a cluster that is yet to be created.
@@ -199,25 +225,39 @@ impl TestCluster {
         self.start_node(node);
     }
 
+    /// Sends SIGKILL to all nodes at once, and waits until they have exited.
+    pub(crate) fn crash_all(&mut self) {
+        self.nodes.iter_mut().for_each(|node| node.signal(Signal::KILL));
+        for node in &mut self.nodes {
+            node.wait();
+        }
+    }
+
     /// Kills a node and removes its data directory.
     pub(crate) fn kill_and_wipe(&mut self, node: usize) {
         self.nodes[node].kill();
         fs::remove_dir_all(self.path(ALL_NAMES[node])).expect("failed to remove the data directory");
     }
 
+    /// Gives all nodes the first `count` nodes as their seeds, from their next start.
+    pub(crate) fn set_seeds(&mut self, count: usize) {
+        let seeds: Vec<_> = (0..count).map(|node| self.address(node).to_string()).collect();
+        self.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_SEEDS", seeds.join(",")));
+    }
+
     /// Runs `quorate cluster create` with the administrator's certificate.
-    pub(crate) fn create(&self) -> super::command::CommandOutput {
+    pub(crate) fn create(&self) -> CommandOutput {
         self.create_with(&[])
     }
 
     /// Runs `quorate cluster create` with additional arguments.
-    pub(crate) fn create_with(&self, extra_args: &[&str]) -> super::command::CommandOutput {
+    pub(crate) fn create_with(&self, extra_args: &[&str]) -> CommandOutput {
         self.create_with_nodes(self.options.nodes, extra_args)
     }
 
     /// Runs `quorate cluster create` with only the first `nodes` nodes as members. If it succeeds, gives `app` full
     /// access to tables and buckets, and [`TOKEN`].
-    pub(crate) fn create_with_nodes(&self, nodes: usize, extra_args: &[&str]) -> super::command::CommandOutput {
+    pub(crate) fn create_with_nodes(&self, nodes: usize, extra_args: &[&str]) -> CommandOutput {
         let output = self.create_without_grants(nodes, extra_args);
         if output.code == Some(0) {
             self.grant_app(nodes);
@@ -244,18 +284,18 @@ impl TestCluster {
     }
 
     /// Runs `quorate access` as the administrator. `arguments` are separated by spaces.
-    pub(crate) fn access(&self, arguments: &str) -> super::command::CommandOutput {
+    pub(crate) fn access(&self, arguments: &str) -> CommandOutput {
         self.quorate().arg("access").args(arguments.split(' ')).args(["--admin", "ops"]).run()
     }
 
     /// Runs only `quorate cluster create`, with the first `nodes` nodes as members.
-    pub(crate) fn create_without_grants(&self, nodes: usize, extra_args: &[&str]) -> super::command::CommandOutput {
+    pub(crate) fn create_without_grants(&self, nodes: usize, extra_args: &[&str]) -> CommandOutput {
         let nodes = (0..nodes).map(|node| format!("{}={}", ALL_NAMES[node], self.address(node)));
         // Without `--timeout`, each request gets only 5 s, which a busy machine can exceed.
         let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--timeout", "60s"];
         let partitions =
             (!extra_args.contains(&"--partitions")).then(|| format!("--partitions={}", self.options.partitions));
-        let command = CliCommand::new().current_dir(self.dir.path()).args(admin).args(partitions);
+        let command = self.without_profile().args(admin).args(partitions);
         command.args(&self.settings).args(extra_args).args(nodes).run()
     }
 
@@ -266,7 +306,27 @@ impl TestCluster {
 
     /// Returns a CLI command that uses the given profile file.
     pub(crate) fn command(&self, profile: &str) -> CliCommand {
-        CliCommand::new().current_dir(self.dir.path()).args(["--profile", &path_string(&self.path(profile))])
+        self.without_profile().args(["--profile", &path_string(&self.path(profile))])
+    }
+
+    /// Returns a CLI command that runs in the cluster's directory.
+    pub(crate) fn without_profile(&self) -> CliCommand {
+        CliCommand::new().current_dir(self.dir.path())
+    }
+
+    /// Returns a command of the administrator. The arguments in `line` are separated by spaces.
+    pub(crate) fn admin(&self, line: &str) -> CliCommand {
+        self.command("admin.toml").args(line.split(' '))
+    }
+
+    /// Runs a command as the administrator.
+    pub(crate) fn as_admin(&self, line: &str) -> CommandOutput {
+        self.admin(line).run()
+    }
+
+    /// Runs a command as the client `app`.
+    pub(crate) fn as_app(&self, line: &str) -> CommandOutput {
+        self.quorate().args(line.split(' ')).run()
     }
 
     /// Returns a client for a node's HTTP API.
@@ -277,6 +337,16 @@ impl TestCluster {
     /// Returns one HTTP client per node.
     pub(crate) fn http_clients(&self) -> Vec<HttpClient> {
         (0..self.options.nodes).map(|node| self.http(node)).collect()
+    }
+
+    /// Returns the sum of a [metric](HttpClient::metric) over all nodes.
+    pub(crate) fn total(&self, metric: &str) -> f64 {
+        // Each node is read in its own thread, because a read waits for a fresh page.
+        thread::scope(|scope| {
+            let clients = self.http_clients().into_iter();
+            let readers: Vec<_> = clients.map(|http| scope.spawn(move || http.metric(metric))).collect();
+            readers.into_iter().map(|reader| reader.join().expect("failed to read the metric")).sum()
+        })
     }
 
     /// Returns a node's response to `GET /v1/cluster/status`.
@@ -354,6 +424,24 @@ impl TestCluster {
     pub(crate) fn address(&self, node: usize) -> SocketAddr {
         let own = self.ports.control(node);
         (own.ip(), own.port() + self.options.proxy_port_offset).into()
+    }
+
+    /// Returns the addresses of a node's control port and of its first shard port. They bypass any proxy.
+    pub(crate) fn quic_ports(&self, node: usize) -> [SocketAddr; 2] {
+        [self.ports.control(node), self.shard_address(node)]
+    }
+
+    /// Returns the address of a node's first shard port, which bypasses any proxy.
+    pub(crate) fn shard_address(&self, node: usize) -> SocketAddr {
+        let control = self.ports.control(node);
+        (control.ip(), control.port() + 1).into()
+    }
+
+    /// Starts a proxy that forwards the advertised control and shard ports of all nodes to their real ones.
+    pub(crate) fn start_proxy(&self) -> FaultProxy {
+        let ports = 1 + self.options.shards;
+        let node_ports = |node| NodePorts { real: self.ports.control(node), advertised: self.address(node), ports };
+        FaultProxy::start(&(0..self.options.nodes).map(node_ports).collect::<Vec<_>>())
     }
 
     /// Returns the advertised control addresses of all nodes.

@@ -15,16 +15,19 @@
 //! Each socket has a thread that blocks in `recv_from`. At shutdown, it is woken by an empty packet, which QUIC never
 //! sends. One more thread sends the delayed packets.
 
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use socket2::SockRef;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::lock;
 
 /// The source or destination of a proxied packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,9 +86,10 @@ struct ProxyState {
     clients: Mutex<BTreeMap<SocketAddr, ProxyPeer>>,
     next_client: Mutex<Option<ProxyPeer>>,
     upstreams: Mutex<BTreeMap<(SocketAddr, SocketAddr), Upstream>>,
-    delayed: Mutex<BinaryHeap<DelayedPacket>>,
+    /// The delayed packets by the time at which they are due.
+    delayed: Mutex<BTreeMap<Instant, Vec<DelayedPacket>>>,
     changed: Condvar,
-    rng_state: AtomicU64,
+    draws: AtomicU64,
     stopping: AtomicBool,
 }
 
@@ -102,33 +106,12 @@ struct Upstream {
     thread: JoinHandle<()>,
 }
 
-/// A packet that is queued for later delivery. The order is reversed so that `BinaryHeap` yields the earliest first.
+/// A packet that is queued for later delivery.
 #[derive(Debug)]
 struct DelayedPacket {
-    due: Instant,
     socket: Arc<UdpSocket>,
     to: SocketAddr,
     packet: Vec<u8>,
-}
-
-impl PartialEq for DelayedPacket {
-    fn eq(&self, other: &Self) -> bool {
-        self.due == other.due
-    }
-}
-
-impl Eq for DelayedPacket {}
-
-impl PartialOrd for DelayedPacket {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for DelayedPacket {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        other.due.cmp(&self.due)
-    }
 }
 
 impl FaultProxy {
@@ -232,10 +215,6 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
         .expect("failed to spawn a thread")
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn open(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(address)?;
     SockRef::from(&socket).set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
@@ -291,14 +270,12 @@ fn serve_delayed(state: &ProxyState) {
     let mut delayed = lock(&state.delayed);
     while !state.stopping.load(Ordering::SeqCst) {
         let now = Instant::now();
-        let wait = match delayed.peek() {
-            Some(first) if first.due <= now => {
-                if let Some(first) = delayed.pop() {
-                    send(&first.socket, first.to, &first.packet);
-                }
+        let wait = match delayed.first_entry() {
+            Some(first) if *first.key() <= now => {
+                first.remove().iter().for_each(|due| send(&due.socket, due.to, &due.packet));
                 continue;
             }
-            Some(first) => first.due - now,
+            Some(first) => *first.key() - now,
             None => Duration::from_secs(60),
         };
         delayed = state.changed.wait_timeout(delayed, wait).unwrap_or_else(PoisonError::into_inner).0;
@@ -352,16 +329,14 @@ impl ProxyState {
             return;
         }
         let due = Instant::now() + fault.delay;
-        lock(&self.delayed).push(DelayedPacket { due, socket: socket.clone(), to, packet: packet.to_vec() });
+        let packet = DelayedPacket { socket: socket.clone(), to, packet: packet.to_vec() };
+        lock(&self.delayed).entry(due).or_default().push(packet);
         self.changed.notify_one();
     }
 
-    /// Returns a uniformly distributed number from 0 to 999, using `SplitMix64`.
+    /// Returns a uniformly distributed number from 0 to 999.
     fn random_per_mille(&self) -> u64 {
-        let mut bits = self.rng_state.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (bits ^ (bits >> 31)) % 1000
+        xxh3_64(&self.draws.fetch_add(1, Ordering::Relaxed).to_le_bytes()) % 1000
     }
 }
 

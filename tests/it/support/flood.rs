@@ -34,6 +34,12 @@ impl Flood {
         self.count.load(Ordering::Relaxed)
     }
 
+    /// Stops the thread, and asserts that no round has panicked.
+    pub(crate) fn stop(mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        assert!(self.thread.take().is_some_and(|thread| thread.join().is_ok()), "the flood thread panicked");
+    }
+
     pub(crate) fn wait_for_count(&self, minimum: usize) {
         wait_for("the flood makes progress", || {
             let count = self.count();
@@ -48,5 +54,14 @@ impl Drop for Flood {
         if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
             eprintln!("the flood thread panicked");
         }
+    }
+}
+
+/// Sets the flag that stops scoped workers, even if the test panics.
+pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }

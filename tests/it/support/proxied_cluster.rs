@@ -3,7 +3,6 @@
 //!
 //! Each node has ten ports. Offset 0 is the control port, 1 is the shard port, and 5 and 6 are their proxy ports.
 
-use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 
 use quorate_client::{Client, ClientOptions, Quorums};
@@ -11,13 +10,11 @@ use quorate_protocol::types::Strictness;
 use tokio::runtime::Runtime;
 
 use super::cluster::{ClusterOptions, TestCluster};
-use super::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
+use super::fault_proxy::{FaultProxy, ProxyPeer};
 
 pub(crate) const NAMES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 /// The offset from a node's real ports to its proxy ports.
 const PROXY_PORT_OFFSET: u16 = 5;
-/// One control port and one shard port.
-const PORTS_PER_NODE: u16 = 2;
 
 /// A five-node test cluster behind a fault-injecting proxy.
 #[derive(Debug)]
@@ -49,29 +46,12 @@ impl ProxiedCluster {
     pub(crate) fn prepare_nodes(nodes: usize) -> Self {
         let options = ClusterOptions { nodes, proxy_port_offset: PROXY_PORT_OFFSET, ..ClusterOptions::DEFAULT_RING };
         let cluster = TestCluster::prepare(options);
-        let node_ports = |node| NodePorts {
-            real: cluster.ports.control(node),
-            advertised: cluster.address(node),
-            ports: PORTS_PER_NODE,
-        };
-        let proxy = FaultProxy::start(&(0..nodes).map(node_ports).collect::<Vec<_>>());
-        Self { cluster, proxy }
+        Self { proxy: cluster.start_proxy(), cluster }
     }
 
     /// Returns the cluster, and the proxy without which its nodes cannot communicate.
     pub(crate) fn into_parts(self) -> (TestCluster, FaultProxy) {
         (self.cluster, self.proxy)
-    }
-
-    /// Returns the control address of a node that bypasses the proxy.
-    pub(crate) fn real_address(&self, node: usize) -> SocketAddr {
-        self.ports.control(node)
-    }
-
-    /// Returns the address of a node's only shard that bypasses the proxy.
-    pub(crate) fn real_shard_address(&self, node: usize) -> SocketAddr {
-        let control = self.real_address(node);
-        (control.ip(), control.port() + 1).into()
     }
 
     /// Connects a Rust client on `side` through the nodes in `seeds`. It uses sloppy quorums with R = W = 2.

@@ -11,9 +11,11 @@ use quorate_pki::{Credentials, ExpectedNode, Role};
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::FRAME_BYTES_MAX;
-use quorate_protocol::types::{BootGeneration, DiskId, NodeId};
+use quorate_protocol::types::{Address, BootGeneration, Consistency, DiskId, Expiry, NodeId, WriteId};
+use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
-    Failure, Frame, FrameDecoder, Header, Hello, Kind, PROTOCOL_VERSION, decode_control, encode_control,
+    Failure, Frame, FrameDecoder, Header, Hello, Kind, PROTOCOL_VERSION, PutRequest, WriteMode, decode_control,
+    encode_control,
 };
 use quorate_transport::{ConnectionPurpose, bind, client_config, describe_close};
 use tokio::net::UdpSocket;
@@ -53,6 +55,26 @@ pub(crate) fn hello_for(credentials: &Credentials) -> Hello {
 
 pub(crate) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Frame {
     Frame::new(Header::new(kind, correlation, 1000, LayoutId::default()).with_purge_epoch(UNFENCED), body.into())
+}
+
+/// Returns an unconditional put without a context or an expiry.
+pub(crate) fn put_request(address: Address, write_id: WriteId, value: Bytes, consistency: Consistency) -> PutRequest {
+    PutRequest {
+        checksum: checksum(&address, write_id, false, &value),
+        address,
+        write_id,
+        mode: WriteMode::Put,
+        consistency,
+        token: Bytes::new(),
+        value,
+        expires_at: Expiry::NEVER,
+        preserved_time: None,
+    }
+}
+
+/// Returns the failure in `reply` if it is an error frame.
+pub(crate) fn failure_of(reply: &Frame) -> Option<Failure> {
+    (reply.kind() == Some(Kind::Error)).then(|| decode_control(&reply.body, "error").expect("the error is well-formed"))
 }
 
 /// Returns a client endpoint bound to a free UDP port.
@@ -155,8 +177,7 @@ impl RawConnection {
     }
 
     async fn exchange_hellos(mut self, hello: &Frame) -> Result<Self, String> {
-        self.send(hello).await;
-        let response = self.next().await?;
+        let response = self.call(hello).await?;
         assert_eq!(response.kind(), Some(Kind::Hello), "the first frame is a hello");
         Ok(self)
     }
@@ -197,10 +218,15 @@ impl RawConnection {
         .await
     }
 
+    /// Sends a request and returns the next frame.
+    pub(crate) async fn call(&mut self, request: &Frame) -> Result<Frame, String> {
+        self.send(request).await;
+        self.next().await
+    }
+
     /// Sends a request, asserts that the reply is an error frame and returns the decoded failure.
     pub(crate) async fn expect_failure(&mut self, frame: &Frame) -> Failure {
-        self.send(frame).await;
-        let response = self.next().await.unwrap_or_else(|error| panic!("no reply to {frame:?}: {error}"));
+        let response = self.call(frame).await.unwrap_or_else(|error| panic!("no reply to {frame:?}: {error}"));
         assert_eq!(response.kind(), Some(Kind::Error), "unexpected reply to {frame:?}: {response:?}");
         assert_eq!(response.header.correlation, frame.header.correlation, "{response:?}");
         decode_control(&response.body, "error").expect("the error frame is well-formed")

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::AdminClient;
 use quorate_protocol::replica::ItemKey;
-use quorate_protocol::ring::{Layout, LayoutId};
+use quorate_protocol::ring::Layout;
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{
@@ -56,10 +56,7 @@ impl AuditReport {
 
 /// Reads and compares all copies of all items. An error means that a request failed, and the audit can be retried.
 pub(crate) fn audit(cluster: &ProxiedCluster, runtime: &Runtime) -> Result<AuditReport, String> {
-    runtime.block_on(async {
-        let session = connect_all(cluster).await?;
-        session.run().await
-    })
+    runtime.block_on(async { connect_all(cluster).await?.run().await })
 }
 
 /// The layout and connections used by one replica audit. Connections are indexed like [`NAMES`].
@@ -74,7 +71,8 @@ async fn connect_all(cluster: &ProxiedCluster) -> Result<AuditSession, String> {
     let (mut hellos, mut owners, mut layout): (Vec<Hello>, _, _) = (Vec::new(), BTreeMap::new(), None);
     for (node, name) in NAMES.iter().enumerate() {
         let failed = |error: quorate_client::ClientError| format!("{name}: {error}");
-        let control = AdminClient::connect(&app, cluster.real_address(node), RESPONSE_TIMEOUT).await.map_err(failed)?;
+        let control =
+            AdminClient::connect(&app, cluster.ports.control(node), RESPONSE_TIMEOUT).await.map_err(failed)?;
         owners.insert(control.node().ok_or("the peer has no node ID")?, node);
         if layout.is_none() {
             layout = Some(control.ring().await.map_err(failed)?.1);
@@ -87,7 +85,7 @@ async fn connect_all(cluster: &ProxiedCluster) -> Result<AuditSession, String> {
         let other = (node + 1) % NAMES.len();
         let credentials = cluster.credentials(NAMES[other]);
         let connected =
-            RawConnection::connect_with_hello(&credentials, cluster.real_shard_address(node), &hellos[other]).await;
+            RawConnection::connect_with_hello(&credentials, cluster.shard_address(node), &hellos[other]).await;
         connections.push(connected.map_err(|error| format!("{name}: {error}"))?.into());
     }
     Ok(AuditSession { layout: layout.ok_or("there are no nodes")?, owners, connections })
@@ -125,10 +123,6 @@ impl AuditSession {
         Ok(audit)
     }
 
-    fn layout_id(&self) -> LayoutId {
-        self.layout.id()
-    }
-
     /// Returns all item keys that one owner stores in a partition.
     async fn list_keys(&self, owner: usize, partition: PartitionId) -> Result<Vec<Bytes>, String> {
         let (mut keys, mut after) = (Vec::new(), Bytes::new());
@@ -140,9 +134,7 @@ impl AuditSession {
                 after: after.clone(),
                 use_quorum: false,
             };
-            let mut body = Vec::with_capacity(request.body_bytes());
-            request.encode(&mut body);
-            let frames = vec![self.frame(Kind::Scan, 1, body)];
+            let frames = vec![self.frame(Kind::Scan, 1, request.to_body())];
             let response =
                 self.request_all(owner, frames, Kind::ScanReply).await?.pop().ok_or("no reply to the scan")?;
             let page = ScanReply::decode(response).map_err(|error| error.to_string())?;
@@ -163,9 +155,7 @@ impl AuditSession {
                 let parts = ItemKey::from_bytes(key.clone()).and_then(|key| key.parts());
                 let (_, address) =
                     parts.ok_or_else(|| format!("{} listed an invalid item key: {key:?}", NAMES[owner]))?;
-                let mut body = Vec::new();
-                ReadRequest { address, dots: Vec::new() }.encode(&mut body);
-                frames.push(self.frame(Kind::Read, correlation, body));
+                frames.push(self.frame(Kind::Read, correlation, ReadRequest { address, dots: Vec::new() }.to_body()));
             }
             for response in self.request_all(owner, frames, Kind::ReadReply).await? {
                 copies.push(ReplicaCopy::from_reply(&ReadReply::decode(response).map_err(|error| error.to_string())?)?);
@@ -174,19 +164,15 @@ impl AuditSession {
         Ok(copies)
     }
 
-    fn frame(&self, kind: Kind, correlation: u64, body: Vec<u8>) -> Frame {
-        Frame::new(Header::new(kind, correlation, BUDGET_MS, self.layout_id()).with_purge_epoch(UNFENCED), body.into())
+    fn frame(&self, kind: Kind, correlation: u64, body: Bytes) -> Frame {
+        Frame::new(Header::new(kind, correlation, BUDGET_MS, self.layout.id()).with_purge_epoch(UNFENCED), body)
     }
 
     /// Pipelines `frames` to one owner and returns the reply bodies, ordered by correlation ID.
     async fn request_all(&self, owner: usize, frames: Vec<Frame>, kind: Kind) -> Result<Vec<Bytes>, String> {
         let mut conn = self.connections[owner].lock().await;
         let name = NAMES[owner];
-        let mut bytes = Vec::new();
-        for frame in &frames {
-            bytes.extend_from_slice(&frame.to_bytes());
-        }
-        conn.send_raw(&bytes).await;
+        conn.send_raw(&frames.iter().flat_map(Frame::to_bytes).collect::<Vec<_>>()).await;
         let mut responses = BTreeMap::new();
         while responses.len() < frames.len() {
             let next = tokio::time::timeout(RESPONSE_TIMEOUT, conn.next()).await;

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use quorate_protocol::types::Address;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
+use super::lock;
 use super::proxied_cluster::ProxiedCluster;
 use super::strict_workload::StrictWorkload;
 use crate::wait_for;
@@ -201,10 +202,6 @@ impl Writer {
         }
         (started, result)
     }
-}
-
-fn lock(history: &Mutex<WriteHistory>) -> MutexGuard<'_, WriteHistory> {
-    history.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns an item address without a sort key.

@@ -1,7 +1,6 @@
 //! Vault with its DynamoDB storage backend, which also holds the lock that elects the active server.
 
 use std::collections::BTreeSet;
-use std::fs;
 
 use serde_json::{Value as Json, json};
 
@@ -35,7 +34,7 @@ impl Vault {
             "api_addr": format!("http://{address}"),
             "disable_mlock": true,
         });
-        fs::write(cluster.path(&format!("vault{index}.json")), config.to_string()).expect("failed to write the config");
+        cluster.write(&format!("vault{index}.json"), config.to_string());
         let line = format!("{}exec vault server -config vault{index}.json", environment(&clients[index]));
         let mut process = Process::new(["-c", &line], &cluster.path(""), &cluster.path(&format!("vault{index}.log")));
         process.set_program("sh");
@@ -110,7 +109,6 @@ fn vault_fails_over_when_a_node_dies_and_starts_from_a_restored_backup() {
 
     let repository = Repository::local();
     let backup = |cluster: &mut TestCluster, line: &str| {
-        cluster.write_profile("admin.toml", "ops");
         repository.command(line).env("QUORATE_PROFILE", cluster.path("admin.toml")).run().expect_code(0);
     };
     backup(&mut cluster, "create");

@@ -8,21 +8,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use quorate_history::register::{Change, Condition, Outcome, RegisterHistory, Write, check_counter};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::environment;
-use crate::rebalance::{change, progress};
+use crate::rebalance::{change, wait_until_done};
 use crate::support::backup::Repository;
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::fault_proxy::ProxyPeer::Node;
 use crate::support::process::{Process, Signal};
 use crate::support::proxied_cluster::ProxiedCluster;
-use crate::{wait_for, wait_for_slowly};
+use crate::wait_for;
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
 /// The number of successful requests of each kind, through each healthy node, that counts as progress.
@@ -333,10 +333,7 @@ fn backup(cluster: &ProxiedCluster, repository: &Repository, line: &str) {
 fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
     let mut cluster = ProxiedCluster::prepare();
     cluster.enable_dynamodb();
-    (0..MEMBERS.len()).for_each(|node| cluster.start_node(node));
-    cluster.create_with_nodes(MEMBERS.len(), &["--partitions", "16"]).expect_code(0);
-    cluster.wait_ready(&MEMBERS);
-    cluster.write_profile("admin.toml", "ops");
+    cluster.launch_first(MEMBERS.len(), &["--partitions", "16"]);
     let spare_nodes = cluster.nodes.split_off(MEMBERS.len());
     let clients = cluster.dynamodb_clients("app", "admin dynamodb:*");
     let endpoints: Vec<_> = clients.iter().map(|client| format!("http://{}", client.http.address)).collect();
@@ -389,7 +386,7 @@ fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
 
     let transfers = load.events.iter().filter(|event| event.kind == Kind::Transfer && event.reply == Reply::Ok);
     let transfers: Json = transfers.map(|event| event.put).collect();
-    fs::write(cluster.path("before-backup.json"), transfers.to_string()).expect("failed to list the transfers");
+    cluster.write("before-backup.json", transfers.to_string());
     let repository = Repository::local();
     backup(&cluster, &repository, "create");
 
@@ -406,13 +403,10 @@ fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
     for table in ["accounts", "receipts"] {
         backup(&cluster, &repository, &format!("restore latest --dynamodb-table {table} --as restored-{table} --yes"));
     }
-    wait_for_slowly("n4 has its partitions", || match progress(&cluster) {
-        now if now["done"] == true => Ok(()),
-        now => Err(now.to_string()),
-    });
+    wait_until_done(&cluster);
     load.expect_progress("n4 has joined");
 
-    fs::write(cluster.path("stop"), "").expect("failed to stop the clients");
+    cluster.write("stop", "");
     let status = load.script.wait();
     load.read_log();
     assert!(status.success());
