@@ -27,7 +27,7 @@ use crate::support::command::{CommandOutput, shell};
 use crate::support::process::PROGRAM;
 use crate::support::raw_frames::{RawConnection, failure_of, frame, hello_for, put_request};
 use crate::support::workload::address;
-use crate::{DEADLINE, wait_for};
+use crate::{DEADLINE, poll, wait_for};
 
 pub(crate) const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
 /// The exit code of a denied command.
@@ -191,10 +191,8 @@ fn new_cluster_denies_until_the_printed_command_is_run() {
     for _ in 0..3 {
         cluster.as_app("put k v").expect_code(DENIED).expect_stderr(&[denial]);
     }
-    wait_for("the denials are counted", || match cluster.http(0).metric("quorate_access_denied_total") {
-        3.0.. => Ok(()),
-        count => Err(count.to_string()),
-    });
+    poll("the denials are counted", || cluster.http(0).metric("quorate_access_denied_total"))
+        .until(|count| *count >= 3.0);
     cluster.nodes[0].wait_for_log(denial);
     assert!(cluster.nodes[0].log().matches("denied requests").count() < 3, "the summary of denials is rate-limited");
     let arguments = report.lines().find_map(|line| line.strip_prefix("  quorate ")).expect("a command is printed");
@@ -279,7 +277,7 @@ fn no_reply_leaks_key_names() {
         assert!(!["payroll", "hidden", "default", "quorate."].iter().any(|name| text.contains(name)), "{text}");
     }
     assert_eq!(as_carol(&cluster, "table list --json").expect_code(0).json()["tables"]["own"]["items"], 1);
-    assert!(cluster.as_app("table list").expect_code(0).text().contains("payroll.cas"));
+    cluster.as_app("table list").expect_code(0).expect_stdout(&["payroll.cas"]);
 }
 
 #[test]
@@ -318,7 +316,7 @@ fn admin_grant_covers_settings_and_drop_of_its_table_only() {
         as_carol(&cluster, &line.replace("TABLE", "own")).expect_code(0);
         as_carol(&cluster, &line.replace("TABLE", "shared")).expect_code(DENIED).expect_stderr(&["admin table:shared"]);
     }
-    assert!(cluster.as_app("get key --table shared").expect_code(0).text().contains("kept"));
+    cluster.as_app("get key --table shared").expect_code(0).expect_stdout(&["kept"]);
     as_carol(&cluster, "access grant carol admin table:* --admin carol").expect_code(DENIED);
 }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde_json::{Value as Json, json};
 
 use crate::access::ONE_NODE;
+use crate::poll;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::command::{CommandOutput, shell};
 use crate::support::http::{HttpClient, HttpResponse};
 use crate::support::s3::S3Client;
-use crate::wait_for;
 
 /// The routes that need no grant.
 const OPEN_ROUTES: [&str; 5] = ["/healthz", "/readyz", "/metrics", "/v1/cluster/status", "/v1/openapi.json"];
@@ -72,10 +72,6 @@ pub(crate) fn s3_client(cluster: &TestCluster, principal: &str) -> S3Client {
     S3Client::new(cluster.s3_address(0), &access(cluster, &format!("key add {principal} --json")).json())
 }
 
-fn text(response: &HttpResponse) -> String {
-    String::from_utf8_lossy(&response.body).into_owned()
-}
-
 /// Asserts that a request of a principal with `read` on the name `readable` and no other grant was handled correctly.
 fn assert_reader_response(name: &str, method: &str, resource: &str, response: &HttpResponse) {
     let level = match method {
@@ -89,11 +85,11 @@ fn assert_reader_response(name: &str, method: &str, resource: &str, response: &H
         assert!(
             [200, 404].contains(&response.status)
                 || is_refused_watch
-                || text(response).contains("x-amz-object-attributes"),
+                || response.text().contains("x-amz-object-attributes"),
             "{method} {name}: {response}"
         );
     } else {
-        let names_grant = text(response).contains(&format!("quorate access grant reader {level} {resource}"));
+        let names_grant = response.text().contains(&format!("quorate access grant reader {level} {resource}"));
         assert!(response.status == 403 && (names_grant || method == "HEAD"), "{method} {name}: {response}");
     }
 }
@@ -196,10 +192,7 @@ fn token_works_over_tls_without_a_client_certificate() {
 
     let certificate = "--cert certs/app.crt --key certs/app.key";
     curl(certificate, "/v1/kv/payroll/ann", 404);
-    wait_for("the metrics name the table", || {
-        let page = curl(certificate, "/metrics", 200);
-        if page.contains("payroll") { Ok(()) } else { Err(page) }
-    });
+    poll("the metrics name the table", || curl(certificate, "/metrics", 200)).until(|page| page.contains("payroll"));
     let visible = curl(&token, "/metrics", 200) + &curl(&token, "/v1/cluster/status", 200);
     assert!(visible.contains("carts") && !visible.contains("payroll"), "{visible}");
     access(&cluster, "revoke app table:*");
@@ -279,10 +272,7 @@ fn token_expires_on_an_open_connection() {
     let bearer = format!("Authorization: Bearer {}\r\n", add_token(&cluster, "app --expires 5s")[1]);
     let mut connection = Connection::open(cluster.ports.http(0));
     assert_eq!(connection.request("HEAD", "/v1/kv/t/k", &bearer), 404);
-    wait_for("the token expires", || match connection.request("HEAD", "/v1/kv/t/k", &bearer) {
-        401 => Ok(()),
-        status => Err(format!("status {status}")),
-    });
+    poll("the token expires", || connection.request("HEAD", "/v1/kv/t/k", &bearer)).until(|status| *status == 401);
 }
 
 /// Compares the responses that a principal gets before and after another principal has stored data.
@@ -293,7 +283,7 @@ fn no_reply_leaks_key_names() {
     let (http, s3, owner) = (http_client(&cluster, "shop"), s3_client(&cluster, "shop"), s3_client(&cluster, "app"));
     s3.request("PUT", "/own", None, &[]).expect(200);
     let start_upload = |client: &S3Client, path: &str| {
-        let created = text(&client.request("POST", &format!("{path}?uploads="), None, &[]).expect(200));
+        let created = client.request("POST", &format!("{path}?uploads="), None, &[]).expect(200).text();
         created.split("UploadId>").nth(1).expect("expected an upload ID").replace("</", "")
     };
     let own_part = format!("/own/k?partNumber=1&uploadId={}", start_upload(&s3, "/own/k"));
@@ -320,7 +310,7 @@ fn no_reply_leaks_key_names() {
         // The request ID is the last element of an S3 error.
         responses
             .iter()
-            .map(|response| text(response).split("<RequestId>").take(1).collect::<String>())
+            .map(|response| response.text().split("<RequestId>").take(1).collect::<String>())
             .collect::<Vec<_>>()
     };
     let before = observe();

@@ -15,7 +15,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime}
 use crate::support::command::{CommandOutput, shell, shell_with_timeout};
 use crate::support::process::Signal;
 use crate::support::workload::address;
-use crate::{DEADLINE, wait_for};
+use crate::{DEADLINE, poll, wait_for};
 
 /// The environment variable that is set inside the namespaces.
 const ISOLATED: &str = "TEST_IS_ISOLATED";
@@ -46,8 +46,7 @@ impl Network {
              for file in *; do mount --bind $file /etc/$file; done; {ISOLATED}=1 \"$0\" --ignored --exact {test}' \
              '{program}'"
         );
-        let output = shell_with_timeout(&line, dir.path(), 2 * DEADLINE).expect_code(0);
-        assert!(output.text().contains(" 1 passed"), "{output}");
+        shell_with_timeout(&line, dir.path(), 2 * DEADLINE).expect_code(0).expect_stdout(&[" 1 passed"]);
         None
     }
 
@@ -124,10 +123,7 @@ impl Network {
     }
 
     fn wait_for_status(&self, host: &str, condition: impl Fn(&str) -> bool) {
-        wait_for("the expected status", || {
-            let status = self.run(host, "status").text();
-            if condition(&status) { Ok(()) } else { Err(status) }
-        });
+        poll("the expected status", || self.run(host, "status").text()).until(|status| condition(status));
     }
 }
 

@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 use crate::access_web::{s3_client, start_cluster};
 use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::{DEADLINE, wait_for};
+use crate::{DEADLINE, poll, wait_for};
 
 const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
 
@@ -198,10 +198,8 @@ fn policy_session_applies_and_audits_thousands_of_grants() {
         client.status("n1").await.unwrap();
     });
     runtime.block_on(task).unwrap();
-    wait_for("the audit table lists every grant", || match cluster.as_admin("audit").text().matches(" eve").count() {
-        9_999 => Ok(()),
-        count => Err(format!("{count} grants")),
-    });
+    poll("the audit table lists every grant", || cluster.as_admin("audit").text().matches(" eve").count())
+        .until(|count| *count == 9_999);
     assert!((0..3).flat_map(|node| logged(&cluster, node)).all(|entry| entry["outcome"] != "denied"));
 }
 

@@ -14,7 +14,7 @@ use crate::support::backup::{Site, assert_same, files_below};
 use crate::support::cluster::runtime;
 use crate::support::command::shell;
 use crate::support::workload::address;
-use crate::{DEADLINE, wait_for, wait_for_slowly};
+use crate::{DEADLINE, poll_slowly, wait_for};
 
 /// The number of packages to store, evenly spread over the index. Each becomes five items.
 const PACKAGES: usize = 2_000;
@@ -96,10 +96,7 @@ fn backup_during_a_crash_and_a_rebalance_restores_into_three_nodes() {
     advance(4);
     change(&source.cluster, &["--remove", "n5", "--dead", "--weight", "n1=2"]);
     advance(8);
-    wait_for_slowly("all copies have moved", || {
-        let now = progress(&source.cluster);
-        if now["moved"] == now["copies"] { Ok(()) } else { Err(now.to_string()) }
-    });
+    poll_slowly("all copies have moved", || progress(&source.cluster)).until(|now| now["moved"] == now["copies"]);
     next_writes();
     backup.expect_code(0);
     writer.abort();

@@ -8,7 +8,7 @@ use crate::backup_repository::flip_bit;
 use crate::backup_status::record;
 use crate::clock_skew::{clock_shim, set_clock};
 use crate::support::backup::{Repository, Site, assert_same, id};
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 /// Restarts the only node of `site` with a clock that is `days` ahead.
 pub(crate) fn advance_to_day(site: &mut Site, days: i64) {
@@ -146,9 +146,7 @@ fn backup_commands_use_no_transparent_huge_pages() {
     let arguments = ["backup", "list", "--repository", "none", "--key-file", "/dev/stdin"];
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let mut child = command.args(arguments).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    wait_for("huge pages are disabled", || {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
-        if status.contains("THP_enabled:\t0") { Ok(()) } else { Err(status) }
-    });
+    poll("huge pages are disabled", || std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap())
+        .until(|status| status.contains("THP_enabled:\t0"));
     child.wait().unwrap();
 }

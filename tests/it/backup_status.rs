@@ -7,7 +7,7 @@ use quorate_protocol::wire::{BackupQuality, FailureCode};
 
 use crate::access::ONE_NODE;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 const SNAPSHOT: BackupQuality = BackupQuality { is_snapshot: true, is_incomplete: false, is_corrupt: false };
 pub(crate) const INCOMPLETE: BackupQuality = BackupQuality { is_incomplete: true, ..SNAPSHOT };
@@ -43,10 +43,7 @@ fn admin(cluster: &TestCluster, line: &str) -> String {
 }
 
 fn wait_for_output(cluster: &TestCluster, line: &str, needle: &str) {
-    wait_for(needle, || match admin(cluster, line) {
-        text if text.contains(needle) => Ok(()),
-        text => Err(text),
-    });
+    poll(needle, || admin(cluster, line)).until(|text| text.contains(needle));
 }
 
 #[test]

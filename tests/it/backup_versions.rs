@@ -153,8 +153,7 @@ fn versions_are_uploaded_once_and_restored_with_their_ids_times_and_tags() {
     assert_eq!(repository.files(".blob").len(), 3);
     repository.run("verify --read-data");
 
-    let plan = target.backup(&repository, "restore latest --dry-run").run().expect_code(0).text();
-    assert!(plan.contains("versioning=enabled"), "{plan}");
+    target.backup(&repository, "restore latest --dry-run").run().expect_code(0).expect_stdout(&["versioning=enabled"]);
     assert_counts(&target.restore(&repository, "latest"), &[("restored", 13)]);
     assert_counts(&target.restore(&repository, "latest --resume"), &[("unchanged", 13)]);
     assert_same(&Bucket::of(&target, "docs").versions(), &docs.versions());

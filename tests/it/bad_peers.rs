@@ -14,6 +14,7 @@ use quorate_protocol::wire::{
     Body, FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, PROTOCOL_VERSION, encode_control,
 };
 
+use crate::assert_contains;
 use crate::findings::{REJECTED_PEER, wait_for_agreement};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, make_certificates, runtime};
 use crate::support::http::item_path;
@@ -69,12 +70,6 @@ async fn rejection_reason(credentials: &Credentials, address: std::net::SocketAd
     match RawConnection::connect_with_hello(credentials, address, hello).await {
         Ok(conn) => conn.closed().await,
         Err(reason) => reason,
-    }
-}
-
-fn assert_contains(reason: &str, needles: &[&str]) {
-    for needle in needles {
-        assert!(reason.contains(needle), "no {needle:?} in {reason:?}");
     }
 }
 
@@ -143,19 +138,14 @@ fn invalid_certificates_and_hellos_are_rejected_with_a_reason() {
     for address in target.cluster.quic_ports(0) {
         let reject_reason =
             |identity: &Credentials, hello: &Hello| runtime.block_on(rejection_reason(identity, address, hello));
-        assert_contains(&reject_reason(&expired, &hello_for(&expired)), &["expired"]);
+        let reason_for = |identity: &Credentials| reject_reason(identity, &hello_for(identity));
+        assert_contains(&reason_for(&expired), &["expired"]);
         // The client rejects the connection first, because it does not trust the node's CA either.
         let reason = reject_reason(&foreign("app"), &hello_for(&app));
         assert!(reason.contains("CA") || reason.contains("certificate belongs to cluster"), "{reason}");
-        assert_contains(
-            &reject_reason(&non_member, &hello_for(&non_member)),
-            &["not a cluster member", "administrator"],
-        );
-        assert_contains(&reject_reason(&itself, &hello_for(&itself)), &["is using this node's certificate"]);
-        assert_contains(
-            &reject_reason(&duplicate, &hello_for(&duplicate)),
-            &["another process of node", "its own certificate"],
-        );
+        assert_contains(&reason_for(&non_member), &["not a cluster member", "administrator"]);
+        assert_contains(&reason_for(&itself), &["is using this node's certificate"]);
+        assert_contains(&reason_for(&duplicate), &["another process of node", "its own certificate"]);
         assert_contains(&reject_reason(&app, &as_n2), &["certificate belongs to client app"]);
         assert_contains(&reject_reason(&app, &elsewhere), &["belongs to cluster", "check the address"]);
         assert_contains(&reject_reason(&app, &newer), &["no common protocol version", "upgrade"]);
@@ -242,9 +232,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
         let mut conn = connect().await;
         conn.send_raw(&bytes).await;
         let reason = conn.closed().await;
-        for needle in needles {
-            assert_contains(&reason, &[&needle]);
-        }
+        assert_contains(&reason, &needles.iter().map(String::as_str).collect::<Vec<_>>());
     }
     // Truncated frames: the stream ends inside the header, after the header and inside the body.
     let full_frame = frame(Kind::Get, 1, get_request("0")).to_bytes();

@@ -92,8 +92,7 @@ fn local_run_starts_its_cluster_and_removes_it() {
         assert!(output.text().contains(&run.name), "no {:?} in {output}", run.name);
     }
     // A report does not differ from itself.
-    let output = dir.bench(["compare", "run.json", "run.json"]).expect_code(0);
-    assert!(output.text().contains("\n0 better, 0 worse, "), "{output}");
+    dir.bench(["compare", "run.json", "run.json"]).expect_code(0).expect_stdout(&["\n0 better, 0 worse, "]);
     for (line, needles) in [
         ("run --durability sync", ["--durability", "--local"]),
         ("search --rate 5", ["--rate", "--start-rate"]),

@@ -7,7 +7,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime}
 use crate::support::command::CommandOutput;
 use crate::support::s3::S3Client;
 use crate::support::workload::address;
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 const ITEM: &str = "/v1/kv/t.cas/k";
 
@@ -46,10 +46,8 @@ fn all_apis_agree_on_revisions_and_outcomes() {
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     let (target, id) = ("/v1/kv/t.cas/new?add=1&timeout_ms=500", client.next_write_id().to_string());
-    crate::wait_for("the node to stop forwarding", || match http.request("POST", target, &[], b"").json() {
-        body if body["error"]["code"] == "not_applied" => Ok(()),
-        body => Err(body.to_string()),
-    });
+    poll("the node to stop forwarding", || http.request("POST", target, &[], b"").json())
+        .until(|body| body["error"]["code"] == "not_applied");
     run(&cluster, &format!("resolve new {id} --timeout 500ms")).expect_code(5).expect_stderr(&[&id]);
     let repeat = http.request("POST", target, &[("Quorate-Write-Id", &id)], b"");
     repeat.expect_error(504, "outcome_unknown", &[&id]);

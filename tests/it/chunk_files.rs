@@ -272,10 +272,7 @@ fn failing_chunk_disk_is_reported_and_fails_no_upload() {
     cluster.enable_s3(0);
     cluster.launch();
     let s3 = s3_client(&cluster, "app");
-    wait_for("the bucket exists", || match s3.request("PUT", &format!("/{BUCKET}"), None, &[]).status {
-        200 => Ok(()),
-        status => Err(status.to_string()),
-    });
+    wait_for("the bucket exists", || s3.request("PUT", &format!("/{BUCKET}"), None, &[]).check_status(200));
     let mut objects = Objects::new();
     for (seed, (fault, repair, summary)) in (0..).zip([
         ("fsfreeze --freeze mount", "fsfreeze --unfreeze mount", "has not responded for"),
@@ -339,8 +336,7 @@ fn fill_and_empty(mount_options: &str) {
     assert!(refusal.contains("chunk directory") && refusal.contains("n1"), "{refusal}");
     let status = wait_for_agreement(&cluster, "client.toml", &[0], FULL_CHUNK_DIR);
     assert!(status.contains("the chunk directory of n1 is nearly full"), "{status}");
-    let status = cluster.as_app("status --verbose").text();
-    assert!(status.contains("chunk files: "), "{status}");
+    cluster.as_app("status --verbose").expect_stdout(&["chunk files: "]);
     assert_eq!(cluster.status(0)["node"]["chunk_dir"]["separate"], true);
     assert!(cluster.http(0).metric("quorate_chunk_dir_full") > 0.0);
     cluster.http(0).put(&item_path("t", "k"), None, &random_bytes(2, MIB / 2)).expect(200);

@@ -101,7 +101,7 @@ fn item_with_a_future_timestamp_stays_writable_and_deletable() {
     let assert_value = |key: &str, value: &[u8]| {
         for http in cluster.http_clients() {
             let response = http.get(&item_path(TABLE, key)).expect(200);
-            assert_eq!(String::from_utf8_lossy(&response.body), String::from_utf8_lossy(value), "{key}: {response}");
+            assert_eq!(response.text(), String::from_utf8_lossy(value), "{key}: {response}");
         }
     };
     for (at, key) in keys.iter().enumerate() {
@@ -212,7 +212,7 @@ fn s3_signatures_expire_by_the_corrected_clock() {
         wait_for("the node accepts a current URL", || list_buckets(0).check_status(200));
         for (ahead, error) in [(-SKEW_SECS, "Request has expired"), (SKEW_SECS, "RequestTimeTooSkewed")] {
             let response = list_buckets(ahead).expect(403);
-            assert!(String::from_utf8_lossy(&response.body).contains(error), "node {node}: {response}");
+            assert!(response.text().contains(error), "node {node}: {response}");
         }
     }
 }

@@ -121,6 +121,5 @@ fn default_partition_count_follows_the_smallest_write_buffers() {
     }
     let nodes = (0..3).map(|node| format!("{}={}", NAMES[node], cluster.address(node)));
     cluster.admin("cluster create --admin ops --timeout 60s").args(nodes).run().expect_code(0);
-    let status = cluster.as_app("status").text();
-    assert!(status.contains("128 partitions"), "{status}");
+    cluster.as_app("status").expect_stdout(&["128 partitions"]);
 }

@@ -15,7 +15,7 @@ use crate::support::dynamodb::DynamoDbClient;
 use crate::support::http::{HttpClient, HttpResponse, item_path};
 use crate::support::objects::parse_path;
 use crate::support::process::{PROGRAM, Signal};
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 const HOSTILE: &str = "\"><img src=//example.org/x onerror=alert(1)></pre>\u{202e}\u{1b}[2J";
 /// The name and the path of each page that needs a principal, and a part of what [`fill`] makes it show.
@@ -89,10 +89,8 @@ fn page(http: &HttpClient, path: &str) -> String {
 }
 
 fn wait_for_text(http: &HttpClient, path: &str, needles: &[&str]) {
-    wait_for(&format!("{path} shows {needles:?}"), || {
-        let html = page(http, path);
-        if needles.iter().all(|needle| html.contains(needle)) { Ok(()) } else { Err(html) }
-    });
+    poll(&format!("{path} shows {needles:?}"), || page(http, path))
+        .until(|html| needles.iter().all(|needle| html.contains(needle)));
 }
 
 /// Returns the unescaped text between the first `start` and the following `end`.
@@ -307,10 +305,8 @@ fn pages_render_without_a_quorum() {
     cluster.wait_all_ready();
     fill(&cluster);
     wait_for_text(&http, "/console/node?name=n2", &["storage.block_cache"]);
-    wait_for("all replicas report their copies", || {
-        let html = page(&http, "/console/item?table=carts&key=alice");
-        if html.matches(">up to date<").count() == 3 { Ok(()) } else { Err(html) }
-    });
+    poll("all replicas report their copies", || page(&http, "/console/item?table=carts&key=alice"))
+        .until(|html| html.matches(">up to date<").count() == 3);
     // Neither node closes its connections, so only timeouts end the requests.
     cluster.nodes[1].signal(Signal::STOP);
     cluster.nodes[2].kill();

@@ -17,7 +17,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
 use crate::watch::Watcher;
-use crate::{wait_for, wait_for_slowly, wait_for_within};
+use crate::{assert_contains, poll, poll_slowly, wait_for, wait_for_slowly, wait_for_within};
 
 const ITEMS: usize = 400;
 /// The size above which an SST file is assumed to hold items. A partition's file has about 25 KiB; the files of `meta`
@@ -154,10 +154,8 @@ pub(crate) fn flip_bit(cluster: &TestCluster, node: &str, percent: usize) {
 /// Waits until `replicas` owners can read every row.
 pub(crate) fn wait_for_rows(http: &HttpClient, replicas: usize) {
     for row in 0..ROWS {
-        wait_for("the row is readable", || {
-            let response = http.get(&format!("{}?quorum=strict&r={replicas}", row_path(row)));
-            if response.status == 200 && response.body == row_value(row) { Ok(()) } else { Err(response.to_string()) }
-        });
+        poll("the row is readable", || http.get(&format!("{}?quorum=strict&r={replicas}", row_path(row))))
+            .until(|response| response.status == 200 && response.body == row_value(row));
     }
 }
 
@@ -453,19 +451,13 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
     cluster.start_node(3);
     cluster.start_node(4);
     cluster.wait_all_ready();
-    wait_for_slowly("no hints are pending", || {
-        let pending = cluster.total("quorate_hints_pending");
-        if pending == 0.0 { Ok(()) } else { Err(format!("{pending} hints")) }
-    });
+    poll_slowly("no hints are pending", || cluster.total("quorate_hints_pending")).until(|pending| *pending == 0.0);
     let orphaned = cluster.http(fallback).metric("quorate_hints_orphaned_total");
     let log = cluster.nodes[fallback].log();
     match corruption {
         HintCorruption::Records => {
             assert!((orphaned - 2.0).abs() < 0.1, "{orphaned}\n{log}");
-            assert!(
-                log.contains("quarantined a corrupt hint") && log.contains("a hint's target no longer owns"),
-                "{log}"
-            );
+            assert_contains(&log, &["quarantined a corrupt hint", "a hint's target no longer owns"]);
         }
         HintCorruption::Block => assert!(log.contains("rebuilt a corrupt column family"), "{log}"),
     }

@@ -14,7 +14,7 @@ use crate::support::acknowledged::{Acknowledged, TABLE, assert_all_readable, wri
 use crate::support::cluster::{ClusterOptions, NAMES, TOKEN, TestCluster, runtime};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 #[test]
 #[ignore = "system"]
@@ -61,11 +61,8 @@ fn quorums_succeed_with_one_node_down_and_fail_with_two() {
     cluster.http(0).get(&target).expect_error(503, "quorum_not_met", &["1 of 2"]);
     cluster.quorate().args(["put", "alone by hand", "1", "--timeout", "700ms"]).run().expect_code(5);
     // n1 detects the loss of the other two nodes when their connections time out.
-    wait_for("n1 is not ready", || {
-        let ready = cluster.http(0).get("/readyz");
-        if ready.status == 503 { Ok(ready) } else { Err(ready.to_string()) }
-    })
-    .expect_error(503, "not_ready", &["no partition has a quorum of 2", "n2", "n3"]);
+    let ready = poll("n1 is not ready", || cluster.http(0).get("/readyz")).until(|ready| ready.status == 503);
+    ready.expect_error(503, "not_ready", &["no partition has a quorum of 2", "n2", "n3"]);
     assert_eq!(cluster.http(0).get("/healthz").expect(200).body, b"ok\n");
 
     // Both nodes restart and reconnect automatically, and no acknowledged write is lost.
@@ -143,10 +140,7 @@ fn acknowledged_writes_survive_a_crash_of_all_nodes() {
             let client = client.clone();
             writers.spawn_on(write_until(client, round * WRITERS + writer, stop, count), runtime.handle());
         }
-        wait_for("writes are acknowledged", || {
-            let count = count.load(Ordering::Relaxed);
-            if count >= WRITES_BEFORE_KILL { Ok(()) } else { Err(format!("{count} of {WRITES_BEFORE_KILL}")) }
-        });
+        poll("writes are acknowledged", || count.load(Ordering::Relaxed)).until(|count| *count >= WRITES_BEFORE_KILL);
         cluster.crash_all();
         stop.store(true, Ordering::Relaxed);
         let before = acked.len();
@@ -259,8 +253,7 @@ fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
 
     // Repeating `cluster create` makes n3 a member again, with the same layout.
     let layout = cluster.status(0)["layout"].clone();
-    let output = cluster.create().expect_code(0);
-    assert!(output.text().contains("joined"), "{output}");
+    cluster.create().expect_code(0).expect_stdout(&["joined"]);
     assert_eq!(cluster.status(2)["layout"], layout);
     cluster.wait_connected(&[0, 1, 2]);
     // n3 counts toward read quorums only after anti-entropy has restored its data from the other owners.

@@ -12,7 +12,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::HttpResponse;
 use crate::support::process::Signal;
 use crate::support::proxied_cluster::ProxiedCluster;
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 const ITEM: &str = "/v1/kv/default/k";
 const STRICT_ITEM: &str = "/v1/kv/default/k?quorum=strict";
@@ -63,10 +63,8 @@ fn wait_until_zero(cluster: &TestCluster, node: usize, metric: &str) {
 
 /// Repeats a strict read of [`ITEM`] from `r` owners until the status is not 5xx, and returns that response.
 fn read(cluster: &TestCluster, node: usize, r: usize) -> HttpResponse {
-    wait_for("the owners reply", || {
-        let response = cluster.http(node).get(&format!("{STRICT_ITEM}&r={r}"));
-        if response.status < 500 { Ok(response) } else { Err(response.to_string()) }
-    })
+    poll("the owners reply", || cluster.http(node).get(&format!("{STRICT_ITEM}&r={r}")))
+        .until(|response| response.status < 500)
 }
 
 /// Makes owners of [`ITEM`] forget its write IDs. Their clocks jump by 20 minutes, which is more than the recent-writes
@@ -90,10 +88,8 @@ fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
     let (owners @ [first, second, _], forwarder) = owners_and_fallback(&cluster);
     let http = cluster.http(forwarder);
     let wait_for_forwarding = || {
-        wait_for("the first owner coordinates a forwarded put", || {
-            let reply = http.put(NEIGHBOR, None, b"").json();
-            if reply["stored"]["nodes"][0] == format!("n{}", first + 1) { Ok(()) } else { Err(reply.to_string()) }
-        });
+        poll("the first owner coordinates a forwarded put", || http.put(NEIGHBOR, None, b"").json())
+            .until(|reply| reply["stored"]["nodes"][0] == format!("n{}", first + 1));
     };
     wait_for_forwarding();
 

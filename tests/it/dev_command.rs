@@ -14,7 +14,7 @@ use crate::support::dynamodb::DynamoDbClient;
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::{PROGRAM, Process, Signal};
 use crate::support::s3::S3Client;
-use crate::wait_for;
+use crate::{assert_contains, poll, wait_for};
 
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../src/client/examples/shopping_cart.rs"]
@@ -81,8 +81,7 @@ fn suggested_commands(banner: &str) -> Vec<String> {
 
 /// Adds and removes a fourth node, and checks that the next added node does not reuse its name.
 fn check_add_and_remove(dev: &DevProcess, add: &str, directory: &Path) {
-    let added = dev.run(add).expect_code(0).text();
-    assert!(added.contains("replicas to move: 48 of 192") && added.contains("n4 joined the cluster"), "{added}");
+    dev.run(add).expect_code(0).expect_stdout(&["replicas to move: 48 of 192", "n4 joined the cluster"]);
     let admin = format!("{PROGRAM} --profile {}/admin.toml", directory.display());
     let watch = format!("{admin} cluster progress --watch");
     dev.run(&watch).expect_code(0);
@@ -93,8 +92,7 @@ fn check_add_and_remove(dev: &DevProcess, add: &str, directory: &Path) {
         let left = [directory.join("n4"), directory.join("certs/n4.crt")].into_iter().find(|path| path.exists());
         left.map_or(Ok(()), |path| Err(path.display().to_string()))
     });
-    let again = dev.run(add).expect_code(0).text();
-    assert!(again.contains("n5 joined the cluster"), "{again}");
+    dev.run(add).expect_code(0).expect_stdout(&["n5 joined the cluster"]);
     dev.run(&watch).expect_code(0);
     dev.run(&remove).expect_code(0);
     let unknown = dev.run(&remove.replace("n4", "n9"));
@@ -160,7 +158,7 @@ fn cluster_in_a_directory_keeps_its_data_between_runs() {
     for node in 0..20 {
         let http = HttpClient::new(dev.ports.http((node + 1) % 3));
         let response = http.get(&item_path("default", &format!("key {node}"))).expect(200);
-        assert_eq!(String::from_utf8_lossy(&response.body), format!("value {node}"));
+        assert_eq!(response.text(), format!("value {node}"));
     }
     // A second process on the same directory and ports fails with an error, and the first keeps running.
     let port = dev.ports.first();
@@ -180,7 +178,7 @@ fn client_example_merges_siblings_on_a_dev_cluster() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(shopping_cart::run(dev.ports.control(0), &certs)).unwrap();
     let cart = HttpClient::new(dev.ports.http(0)).get(&item_path("carts", "alice")).expect(200);
-    assert_eq!(String::from_utf8_lossy(&cart.body), "bread,eggs,milk");
+    assert_eq!(cart.text(), "bread,eggs,milk");
     dev.stop();
 }
 
@@ -205,10 +203,8 @@ fn start_cleans_up_a_node_that_left_just_before_the_process_was_killed() {
     let dir = dev.dir.path().join(".quorate");
     dev.run(&format!("{PROGRAM} dev remove n2")).expect_code(0);
     // A node keeps running for at least a second after it has recorded its own removal.
-    wait_for("n2 has recorded its removal", || {
-        let status = HttpClient::new(dev.ports.http(0)).get("/v1/cluster/status").json();
-        if status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 1) { Ok(()) } else { Err(status.to_string()) }
-    });
+    poll("n2 has recorded its removal", || HttpClient::new(dev.ports.http(0)).get("/v1/cluster/status").json())
+        .until(|status| status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 1));
     dev.process.kill();
     let banner = dev.start();
     assert!(banner.contains("a cluster of one node"), "{banner}");
@@ -305,15 +301,10 @@ fn suite_with_fixed_keys_and_buckets_works_before_and_after_a_crash() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/dev_command.py");
     for next_run in ["--bucket=added:public", "--access-key=a:other"] {
         let banner = dev.start();
-        assert!(
-            banner.contains("warning: listening on 0.0.0.0") && banner.contains("nothing is encrypted"),
-            "{banner}"
-        );
+        assert_contains(&banner, &["warning: listening on 0.0.0.0", "nothing is encrypted"]);
         assert!(banner.lines().map(|line| line.len().div_ceil(80).max(1)).sum::<usize>() < 24, "{banner}");
-        wait_for("the cluster is ready", || {
-            let status = HttpClient::new(dev.address(90)).get("/_health").status;
-            if status == 200 { Ok(()) } else { Err(status.to_string()) }
-        });
+        poll("the cluster is ready", || HttpClient::new(dev.address(90)).get("/_health").status)
+            .until(|status| *status == 200);
         dev.run(&format!(". .quorate/aws.env && python-aws -B '{script}'")).expect_code(0);
         dev.process.kill();
         dev.process.add_argument(next_run);

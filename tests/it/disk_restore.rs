@@ -14,7 +14,7 @@ use crate::support::acknowledged::{Acknowledged, TABLE, assert_all_readable};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::{Process, Signal};
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 /// Part of the line that a node logs when a peer reports that its disk was rolled back.
 const ROLLBACK_LOG: &str = "rolled back to an older copy; this node does not count toward read quorums";
@@ -149,10 +149,8 @@ fn second_process_on_a_cloned_disk_is_rejected_with_a_reason() {
     http_client.get("/readyz").expect_error(503, "not_ready", &["restored data directory"]);
     // No member sends the purge epoch to the clone, so it serves no requests.
     let target = item_path(TABLE, "key 0");
-    wait_for("the clone stops waiting for the members' access policies", || {
-        let text = http_client.get(&target).to_string();
-        if text.contains("just started") { Err(text) } else { Ok(()) }
-    });
+    poll("the clone stops waiting for the members' access policies", || http_client.get(&target).to_string())
+        .until(|text| !text.contains("just started"));
     http_client.put(&target, None, b"x").expect_error(503, "unreadable", &["purge epoch"]);
     http_client.get(&target).expect_error(503, "unreadable", &["purge epoch"]);
     // The original process and the other nodes are unaffected.
@@ -161,10 +159,8 @@ fn second_process_on_a_cloned_disk_is_rejected_with_a_reason() {
 
     // Without the original, the peers may accept the clone. It has missed writes, so it must be unverified.
     cluster.nodes[1].kill();
-    wait_for("the clone has logged that it may lack writes", || {
-        let log = clone.log();
-        if log.contains(COPIED_DIRECTORY_LOG) { Ok(()) } else { Err(log) }
-    });
+    poll("the clone has logged that it may lack writes", || clone.log())
+        .until(|log| log.contains(COPIED_DIRECTORY_LOG));
     drop(clone);
     cluster.start_node(1);
     cluster.wait_all_ready();

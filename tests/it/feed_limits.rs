@@ -211,8 +211,7 @@ fn logs_stay_within_their_limit_and_refuse_no_write() {
     wait_for_total(&cluster, "quorate_feed_rows_trimmed_early_total", 1.0);
     assert_eq!(usage(0)["bytes_max"], BYTES_MAX);
     assert!(usage(1)["retained_ms"].as_u64().unwrap() > 0);
-    let status = cluster.as_app("status --verbose").expect_code(0).text();
-    assert!(status.contains("feed logs: ") && status.contains("the shortest reach back"), "{status}");
+    cluster.as_app("status --verbose").expect_code(0).expect_stdout(&["feed logs: ", "the shortest reach back"]);
     let page = cluster.http(1).get("/console/node?name=n1").expect(200).to_string();
     assert!(page.contains("of 1.0 MiB, reaching back"), "{page}");
 

@@ -13,7 +13,7 @@ use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
 use crate::support::fault_proxy::ProxyPeer;
 use crate::support::http::HttpClient;
-use crate::wait_for_slowly;
+use crate::{poll_slowly, wait_for_slowly};
 
 const TWO_ZONES: &[FindingKind] = &[FailureTolerance, ZoneFailureNotSurvived, TooFewPartitions, NoBackup];
 const LOST_ZONE: &[FindingKind] = &[NodeDown, NoQuorum, HealingBlocked, PurgeStalled];
@@ -196,10 +196,8 @@ fn loss_of_one_of_two_zones_is_predicted_and_reported() {
     let status = wait_for_agreement(&cluster, "client.toml", &[2, 3], LOST_ZONE);
     assert!(status.contains(&format!("data is unavailable in {predicted}: no read quorum, no write")), "{status}");
     assert!(status.contains("(down for "), "{status}");
-    let console = wait_for_slowly("the suspicion is confirmed", || {
-        let console = page(&cluster, 2, "/console");
-        if console.contains(">unreachable for ") { Ok(console) } else { Err(console) }
-    });
+    let console = poll_slowly("the suspicion is confirmed", || page(&cluster, 2, "/console"))
+        .until(|console| console.contains(">unreachable for "));
     for advice in [status, console, cluster.as_admin("cluster progress --timeout 1s").text()] {
         assert!(advice.contains("is not responding") && !advice.contains("--dead"), "{advice}");
     }
@@ -263,8 +261,7 @@ fn expiring_certificates_and_other_neglect_are_reported() {
         assert_eq!(log.matches("the CA certificate expires").count(), 1, "{log}");
     }
     // Only an administrator learns whose credentials expire.
-    let named = cluster.as_admin("status").text();
-    assert!(named.contains(" of billing") && named.contains("client app"), "{named}");
+    cluster.as_admin("status").expect_stdout(&[" of billing", "client app"]);
     for public in [status, page(&cluster, 0, "/console"), page(&cluster, 0, "/metrics")] {
         assert!(!public.contains("billing") && !public.contains("client app"), "{public}");
     }

@@ -18,7 +18,7 @@ use crate::clock_skew::set_clock;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
 use crate::support::http::item_path;
 use crate::support::s3::version_target;
-use crate::{wait_for, wait_for_slowly};
+use crate::{poll, poll_slowly, wait_for, wait_for_slowly};
 
 /// Size of the disk. A new RocksDB database uses about 30 MiB.
 const DISK_MIB: usize = 224;
@@ -129,9 +129,7 @@ fn full_disk_forwards_puts_and_serves_reads_and_deletes() {
     let status = &cluster.status(0)["node"];
     assert!(status["disk"] == "reserve" || status["disk"] == "emergency", "{status}");
     assert!(full.metric("quorate_disk_full") > 0.0 && full.metric("quorate_disk_free_bytes") > 0.0);
-    let lines = cluster.as_app("status").expect_code(0);
-    let lines = String::from_utf8_lossy(&lines.stdout).into_owned();
-    assert!(lines.contains("the disk of n1 is nearly full"), "{lines}");
+    cluster.as_app("status").expect_code(0).expect_stdout(&["the disk of n1 is nearly full"]);
 
     // Reads and deletes still succeed, as do writes through other nodes.
     assert_eq!(full.get(&item_path("full", "early")).expect(200).body, b"early");
@@ -148,10 +146,7 @@ fn full_disk_forwards_puts_and_serves_reads_and_deletes() {
     // The node accepts puts again after space is freed.
     fs::remove_file(disk.path("margin")).expect("remove the file");
     fs::remove_file(disk.path("ballast")).expect("remove the file");
-    wait_for("n1 accepts puts again", || {
-        let level = cluster.status(0)["node"]["disk"].clone();
-        if level == "normal" { Ok(()) } else { Err(level.to_string()) }
-    });
+    poll("n1 accepts puts again", || cluster.status(0)["node"]["disk"].clone()).until(|level| *level == "normal");
     assert!(full.metric("quorate_disk_full") < 1.0);
     cluster.wait_all_ready();
     full.put(&format!("{}?quorum=strict&w=3", item_path("full", "all three")), None, b"x").expect(200);
@@ -267,11 +262,8 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
     assert_eq!(rejected.json()["error"]["retryable"], true);
     // Like an SDK, retry after a server error. The nodes may still be connecting.
     for (method, status) in [("HEAD", 200), ("DELETE", 204), ("HEAD", 404)] {
-        let response =
-            wait_for("the node serves the request", || match s3.request(method, &format!("/{name}"), None, &[]) {
-                response if response.status < 500 => Ok(response),
-                response => Err(response.to_string()),
-            });
+        let response = poll("the node serves the request", || s3.request(method, &format!("/{name}"), None, &[]))
+            .until(|response| response.status < 500);
         response.expect(status);
     }
 }
@@ -289,10 +281,8 @@ fn s3_frees_the_space_of_objects_versions_uploads_and_buckets_when_every_disk_is
     cluster.wait_all_ready();
     // Like an SDK, retry after a server error. The nodes may still be connecting.
     let send = |method: &str, target: &str, body: &[u8]| {
-        wait_for(&format!("the node serves {method} {target}"), || match s3.request(method, target, None, body) {
-            response if response.status < 500 => Ok(response),
-            response => Err(response.to_string()),
-        })
+        poll(&format!("the node serves {method} {target}"), || s3.request(method, target, None, body))
+            .until(|response| response.status < 500)
     };
     for bucket in ["/kept", "/gone"] {
         send("PUT", bucket, &[]).expect(200);
@@ -304,8 +294,7 @@ fn s3_frees_the_space_of_objects_versions_uploads_and_buckets_when_every_disk_is
     let [oldest, _, _, _, current] =
         [(); 5].map(|()| version_target("/history/k", &send("PUT", "/history/k", &value(2)).expect(200)));
     let [aborted, _] = ["/kept/stays", "/gone/upload"].map(|object| {
-        let created = send("POST", &format!("{object}?uploads="), &[]).expect(200).body;
-        let created = String::from_utf8_lossy(&created).into_owned();
+        let created = send("POST", &format!("{object}?uploads="), &[]).expect(200).text();
         let id = created.split_once("<UploadId>").and_then(|(_, rest)| rest.get(..32)).expect("an upload ID");
         send("PUT", &format!("{object}?partNumber=1&uploadId={id}"), &value(1)).expect(200);
         format!("{object}?uploadId={id}")
@@ -320,10 +309,8 @@ fn s3_frees_the_space_of_objects_versions_uploads_and_buckets_when_every_disk_is
     wait_for_values(&cluster, 11);
 
     raise_reserves(&mut cluster);
-    wait_for("a put is refused for the full disk", || match s3.request("PUT", "/kept/new", None, &value(0)) {
-        response if response.status == 507 => Ok(()),
-        response => Err(response.to_string()),
-    });
+    poll("a put is refused for the full disk", || s3.request("PUT", "/kept/new", None, &value(0)))
+        .until(|response| response.status == 507);
     send("DELETE", "/gone/one", &[]).expect(204);
     wait_for("DeleteObjects deletes its key", || {
         let response = send("POST", "/gone?delete=", b"<Delete><Object><Key>many</Key></Object></Delete>").to_string();
@@ -336,18 +323,14 @@ fn s3_frees_the_space_of_objects_versions_uploads_and_buckets_when_every_disk_is
     let rules = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>expires</Prefix></Filter>\
                  <Expiration><Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>";
     send("PUT", "/kept?lifecycle=", rules.as_bytes()).expect(200);
-    wait_for_slowly("the lifecycle rule deletes the object", || match send("HEAD", "/kept/expires", &[]) {
-        response if response.status == 404 => Ok(()),
-        response => Err(response.to_string()),
-    });
+    poll_slowly("the lifecycle rule deletes the object", || send("HEAD", "/kept/expires", &[]))
+        .until(|response| response.status == 404);
     let rules = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter/><NoncurrentVersionExpiration>\
                  <NewerNoncurrentVersions>1</NewerNoncurrentVersions></NoncurrentVersionExpiration></Rule>\
                  </LifecycleConfiguration>";
     send("PUT", "/history?lifecycle=", rules.as_bytes()).expect(200);
-    wait_for_slowly("the lifecycle rule leaves two versions", || {
-        let listing = send("GET", "/history?versions=", &[]).to_string();
-        if listing.matches("<Version>").count() == 2 { Ok(()) } else { Err(listing) }
-    });
+    poll_slowly("the lifecycle rule leaves two versions", || send("GET", "/history?versions=", &[]).to_string())
+        .until(|listing| listing.matches("<Version>").count() == 2);
 
     // Skip the grace period of two minutes.
     (0..NAMES.len()).for_each(|node| set_clock(&mut cluster, node, 180));

@@ -20,7 +20,7 @@ use crate::support::flood::StopOnDrop;
 use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::strict_workload::StrictWorkload;
 use crate::support::workload::address;
-use crate::{DEADLINE, wait_for, wait_for_slowly};
+use crate::{DEADLINE, poll_slowly, wait_for, wait_for_slowly};
 
 /// The findings that one death and return go through.
 pub(crate) const STAGES: [FindingKind; 4] = [HealingReady, NodeOut, HealingUnavailable, NodeReturning];
@@ -208,8 +208,7 @@ fn dead_node_is_healed_so_that_a_second_death_fails_no_request() {
         site.run("cluster resume");
         wait_for_copies(site, &[0, 1, 2, 3, 4], 3);
     });
-    let audit = site.run("audit").text();
-    assert!(audit.contains("n5 out") && audit.contains("n5 back"), "{audit}");
+    site.run("audit").expect_stdout(&["n5 out", "n5 back"]);
 }
 
 /// The node has the lowest ID, so another member must take over its decisions.
@@ -237,8 +236,7 @@ fn idle_node_with_a_hung_disk_goes_out_and_returns_once_the_disk_works() {
     set_rule(&site.cluster, hung, None);
     wait_for_copies(&site, &[0, 1, 2, 3, 4], 3);
     assert_eq!(site.contents(), expected);
-    let audit = site.run("audit").text();
-    assert!(audit.contains(&format!("{name} out because its data disk")), "{audit}");
+    site.run("audit").expect_stdout(&[&format!("{name} out because its data disk")]);
 }
 
 #[test]
@@ -318,10 +316,8 @@ fn restarts_and_guards_start_no_move() {
         site.cluster.wait_all_ready();
     }
     let wait_for_guard = |site: &Site, guard: &str| {
-        wait_for_slowly(guard, || {
-            let status = wait_for_findings(site, &[HealingBlocked]);
-            if status.contains(guard) && status.contains("critical (node_down)") { Ok(()) } else { Err(status) }
-        });
+        poll_slowly(guard, || wait_for_findings(site, &[HealingBlocked]))
+            .until(|status| status.contains(guard) && status.contains("critical (node_down)"));
     };
     site.run("cluster set heal_after=never");
     site.cluster.nodes[4].kill();
@@ -362,10 +358,8 @@ fn lost_site_and_partition_in_halves_start_no_move() {
     let peers = ProxiedCluster::peers(&[0, 1, 2, 3]);
     for (split, guard) in [(3, "partitions would be in fewer zones"), (2, "fewer than 3 nodes would remain")] {
         cluster.proxy.cut(&peers[..split], &peers[split..]);
-        wait_for_slowly(guard, || {
-            let console = cluster.http(0).get("/console").to_string();
-            if console.contains(&format!("are not rebuilt: {guard}")) { Ok(()) } else { Err(console) }
-        });
+        poll_slowly(guard, || cluster.http(0).get("/console").to_string())
+            .until(|console| console.contains(&format!("are not rebuilt: {guard}")));
         thread::sleep(FAULT_DURATION);
         cluster.proxy.heal();
         cluster.wait_ready(&[0, 1, 2, 3]);

@@ -6,12 +6,11 @@ use std::collections::BTreeMap;
 use crate::support::acknowledged::{TABLE, write};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
-use crate::{wait_for, wait_for_slowly};
+use crate::{poll, wait_for, wait_for_slowly};
 
 /// Returns the value of the metric series `name`, which must include any labels.
 fn metric_value(http: &HttpClient, name: &str) -> Option<f64> {
-    let page = http.get("/metrics").expect(200);
-    let page = String::from_utf8_lossy(&page.body).into_owned();
+    let page = http.get("/metrics").expect(200).text();
     page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
@@ -78,10 +77,7 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
         let found = member_states(&cluster);
         if found == ["alive"; 4] { Ok(()) } else { Err(format!("{found:?}")) }
     });
-    wait_for("all hints are delivered", || {
-        let pending = cluster.total("quorate_hints_pending");
-        if pending == 0.0 { Ok(()) } else { Err(format!("{pending} hints")) }
-    });
+    poll("all hints are delivered", || cluster.total("quorate_hints_pending")).until(|pending| *pending == 0.0);
     let delivered = sum(&cluster, &[0, 1, 2], "quorate_hints_delivered_total");
     assert!(delivered > 0.0, "no hint was counted as delivered");
     // A write has no hint if it reached its quorum before the crash was detected, so anti-entropy delivers it.

@@ -175,11 +175,8 @@ fn commands_print_the_context_only_on_request() {
 #[ignore = "system"]
 fn concurrent_first_writes_become_siblings() {
     let interfaces = Interfaces::start(ClusterOptions::DURABLE);
-    let absent = interfaces.cluster.http(0).get(&item_path(TABLE, "new cart")).expect_error(
-        404,
-        "not_found",
-        &["the item does not exist"],
-    );
+    let absent = interfaces.cluster.http(0).get(&item_path(TABLE, "new cart"));
+    let absent = absent.expect_error(404, "not_found", &["the item does not exist"]);
     let context = interfaces.context("new cart");
     interfaces.cluster.http(1).put(&item_path(TABLE, "new cart"), Some(&absent.context()), b"bread").expect(200);
     interfaces.cluster.quorate().args(["put", "new cart", "milk", "--context", &context]).run().expect_code(0);

@@ -26,10 +26,10 @@ fn paused_change_resumes_and_removal_waits_for_the_drain() {
     let mut cluster = three_of_five();
     cluster.start_node(3);
     change(&cluster, &["--add", &add_argument(&cluster, 3)]);
-    assert!(cluster_command(&cluster, &["pause"]).expect_code(0).text().contains("rebalancing paused"));
+    cluster_command(&cluster, &["pause"]).expect_code(0).expect_stdout(&["rebalancing paused"]);
     cluster_command(&cluster, &["undo"]).expect_code(1).expect_stderr(&["nothing was changed"]);
     assert_eq!(progress(&cluster)["paused"], true);
-    assert!(cluster_command(&cluster, &["resume"]).expect_code(0).text().contains("rebalancing resumed"));
+    cluster_command(&cluster, &["resume"]).expect_code(0).expect_stdout(&["rebalancing resumed"]);
     wait_until_done(&cluster);
     change(&cluster, &["--remove", "n4"]);
     wait_until_done(&cluster);
@@ -66,7 +66,7 @@ fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
         cluster.http(0).put(&format!("{}?quorum=strict&w=3", key(at)), None, b"kept").expect(200);
     }
     // Pause, so that the second node fails before any partition moves, even on a fast machine.
-    assert!(cluster_command(&cluster, &["pause"]).expect_code(0).text().contains("rebalancing paused"));
+    cluster_command(&cluster, &["pause"]).expect_code(0).expect_stdout(&["rebalancing paused"]);
     cluster.nodes[1].kill();
     cluster.start_node(3);
     change(&cluster, &["--remove", "n2", "--dead", "--add", &add_argument(&cluster, 3)]);
@@ -79,7 +79,7 @@ fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
         cluster_command(&cluster, &["change", "--remove", "n3", "--dead", "--add", &add_argument(&cluster, 4)]);
     refused.expect_code(1).expect_stderr(&["(n2 and n3) held 2 of 3", "--accept-loss"]);
     change(&cluster, &["--remove", "n3", "--dead", "--add", &add_argument(&cluster, 4), "--accept-loss"]);
-    assert!(cluster_command(&cluster, &["resume"]).expect_code(0).text().contains("rebalancing resumed"));
+    cluster_command(&cluster, &["resume"]).expect_code(0).expect_stdout(&["rebalancing resumed"]);
     wait_until_done(&cluster);
     for at in 0..20 {
         wait_for("a quorum of the new owners has the item", || {
@@ -129,5 +129,5 @@ fn emptied_node_rejoins_with_add_while_another_member_is_down() {
     let output = cluster_command(&cluster, &["progress", "--timeout", "2s"]).text();
     let remedy = output.split('`').find(|part| part.contains("--add n2=")).unwrap_or_else(|| panic!("{output}"));
     let arguments: Vec<&str> = remedy.split(' ').skip(2).chain(["--timeout", "2s"]).collect();
-    assert!(cluster_command(&cluster, &arguments).expect_code(0).text().contains("n2 joined the cluster"));
+    cluster_command(&cluster, &arguments).expect_code(0).expect_stdout(&["n2 joined the cluster"]);
 }

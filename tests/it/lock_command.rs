@@ -7,7 +7,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::command::CommandOutput;
 use crate::support::process::{Process, Signal};
 use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 /// Starts `quorate lock ARGUMENTS -- sh -c SCRIPT`.
 fn start(cluster: &TestCluster, arguments: &[&str], script: &str) -> Process {
@@ -49,17 +49,12 @@ fn lock_passes_on_the_token_input_signals_and_exit_code() {
         start(&cluster, &["other", "--lease", "1h"], "trap 'echo warned' TERM; echo started; sleep 600 & wait");
     orphaned.wait_for_log("started");
     orphaned.kill();
-    wait_for("the command is stopped", || {
-        let log = fs::read_to_string(cluster.path("other--lease1h.log")).unwrap();
-        if log.contains("warned") { Ok(()) } else { Err(log) }
-    });
+    poll("the command is stopped", || fs::read_to_string(cluster.path("other--lease1h.log")).unwrap())
+        .until(|log| log.contains("warned"));
 
     let read_queue = || cluster.as_app("get job --table locks.cas");
     let mut waiter = start(&cluster, &["job"], "true");
-    wait_for("the waiter is in the queue", || {
-        let queue = read_queue().text();
-        if queue.contains("exclusive") { Ok(()) } else { Err(queue) }
-    });
+    poll("the waiter is in the queue", || read_queue().text()).until(|queue| queue.contains("exclusive"));
     for (process, code) in [(&mut waiter, 143), (&mut holder, 9)] {
         process.signal(Signal::TERM);
         assert_eq!(process.wait().code(), Some(code));

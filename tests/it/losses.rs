@@ -7,13 +7,10 @@ use crate::findings::{LOST_CHUNK, wait_for_agreement};
 use crate::rebalance::{change, wait_until_done};
 use crate::support::backup::random_bytes;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
-use crate::{wait_for, wait_for_slowly};
+use crate::{poll_slowly, wait_for, wait_for_slowly};
 
 fn wait_for_success(cluster: &TestCluster, line: &str) {
-    wait_for_slowly(line, || match cluster.as_admin(line) {
-        output if output.code == Some(0) => Ok(()),
-        output => Err(output.to_string()),
-    });
+    poll_slowly(line, || cluster.as_admin(line)).until(|output| output.code == Some(0));
 }
 
 #[test]

@@ -117,6 +117,7 @@ mod upgrade;
 mod watch;
 mod write_off;
 
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 /// Default deadline of [`wait_for`]. It is generous because only a failing test reaches it, and a node has taken 40 s
@@ -136,6 +137,46 @@ pub(crate) fn wait_for<T>(what: &str, check: impl FnMut() -> Result<T, String>) 
 /// or fetches metrics, which would otherwise take CPU time from concurrent tests.
 pub(crate) fn wait_for_slowly<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     wait_for(what, || check().inspect_err(|_| std::thread::sleep(SLOW_POLL_INTERVAL)))
+}
+
+/// Returns a [`Poller`] that calls `observe` as often as [`wait_for`] does.
+pub(crate) fn poll<T, F: FnMut() -> T>(what: &str, observe: F) -> Poller<'_, F> {
+    Poller { what, observe, pause: Duration::ZERO }
+}
+
+/// Returns a [`Poller`] that calls `observe` as often as [`wait_for_slowly`] does.
+pub(crate) fn poll_slowly<T, F: FnMut() -> T>(what: &str, observe: F) -> Poller<'_, F> {
+    Poller { what, observe, pause: SLOW_POLL_INTERVAL }
+}
+
+/// A repeated observation, such as a response or a metric.
+#[must_use]
+pub(crate) struct Poller<'a, F> {
+    what: &'a str,
+    observe: F,
+    pause: Duration,
+}
+
+impl<T: Display, F: FnMut() -> T> Poller<'_, F> {
+    /// Returns the first observation that satisfies `condition`. Panics with the last one after [`DEADLINE`].
+    pub(crate) fn until(mut self, condition: impl Fn(&T) -> bool) -> T {
+        wait_for(self.what, || {
+            let found = (self.observe)();
+            if condition(&found) {
+                return Ok(found);
+            }
+            std::thread::sleep(self.pause);
+            Err(found.to_string())
+        })
+    }
+}
+
+/// Asserts that `text` contains all of `needles`.
+#[track_caller]
+pub(crate) fn assert_contains(text: &str, needles: &[&str]) {
+    for needle in needles {
+        assert!(text.contains(needle), "no {needle:?} in\n{text}");
+    }
 }
 
 /// Polls `check` until it succeeds. Panics with the last error after `deadline`.

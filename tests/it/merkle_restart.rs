@@ -49,8 +49,7 @@ fn trees_are_recovered_after_a_crash() {
     assert!(approx_eq(loaded, PARTITIONS) && approx_eq(built, 0.0), "{loaded} loaded, {built} built after a crash");
     // The loaded trees are correct: anti-entropy compares every partition and finds no differences.
     wait_for("every partition was compared", || {
-        let metrics = cluster.http(1).get("/metrics");
-        let text = String::from_utf8_lossy(&metrics.body).into_owned();
+        let text = cluster.http(1).get("/metrics").text();
         let known = text.lines().filter(|line| line.starts_with("quorate_partition_repair_age_seconds{")).count();
         if known == 64 { Ok(()) } else { Err(format!("{known} of 64")) }
     });

@@ -16,7 +16,7 @@ use crate::support::backup::random_bytes;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::objects::{parse_path, split_content, upload};
 use crate::support::raw_frames::{RawConnection, frame};
-use crate::{wait_for, wait_for_slowly};
+use crate::{poll, wait_for, wait_for_slowly};
 
 pub(crate) const MIB: usize = 1 << 20;
 
@@ -146,13 +146,11 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
         let is_listed = list["buckets"] == json!({"photos": {"items": 1, "bytes": new.len()}});
         if is_listed { Ok(()) } else { Err(list.to_string()) }
     });
-    assert!(cluster.as_admin("table list").expect_code(0).text().contains("bucket:photos"));
+    cluster.as_admin("table list").expect_code(0).expect_stdout(&["bucket:photos"]);
     let size = format!(">{}<", quorate_report::units::bytes(new.len() as u64));
     for http in cluster.http_clients() {
-        wait_for("the console of every node has the bucket's size", || {
-            let page = http.get("/console/buckets").expect(200).to_string();
-            if page.contains(&size) { Ok(()) } else { Err(page) }
-        });
+        poll("the console has the bucket's size", || http.get("/console/buckets").expect(200).to_string())
+            .until(|page| page.contains(&size));
     }
 }
 

@@ -20,7 +20,7 @@ use crate::support::http::item_path;
 use crate::support::process::Signal;
 use crate::support::raw_frames::{RawConnection, failure_of, frame, put_request};
 use crate::support::workload::address;
-use crate::wait_for;
+use crate::{assert_contains, wait_for};
 
 const MIB: u64 = 1024 * 1024;
 /// Number of clients that read no replies. Each could pin 4 MiB of stream buffer and 1 MiB in QUIC, a gigabyte in
@@ -281,9 +281,7 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
     let rejected = rejected.filter_map(|response| failure_of(&response)).find(|f| f.code == FailureCode::Overloaded);
     let rejected = rejected.expect("one writer is rejected immediately");
     assert!(rejected.retry_after_ms > 0, "{rejected}");
-    for needle in ["in flight", "from client app", "limits", "retry with backoff"] {
-        assert!(rejected.message.contains(needle), "no {needle:?} in {rejected}");
-    }
+    assert_contains(&rejected.message, &["in flight", "from client app", "limits", "retry with backoff"]);
     (1..3).for_each(|node| cluster.nodes[node].signal(Signal::CONT));
     wait_for("writes are accepted again", || {
         http.try_request("PUT", &item_path("flood", "recovered"), &[], b"other")?.check_status(200)

@@ -121,10 +121,7 @@ fn expanded(expression: &str) -> String {
 
 /// Sends reads and writes until `stop` is set, covering siblings, absent items, chunk files and invalid requests.
 fn load(http_clients: &[HttpClient], s3: &S3Client, dynamodb: &DynamoDbClient, stop: &AtomicBool) {
-    wait_for("the bucket exists", || match s3.request("PUT", "/photos", None, b"").status {
-        200 => Ok(()),
-        status => Err(format!("status {status}")),
-    });
+    wait_for("the bucket exists", || s3.request("PUT", "/photos", None, b"").check_status(200));
     for round in (0..u64::MAX).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let http = &http_clients[usize::try_from(round).unwrap_or(0) % http_clients.len()];
         for table in ["carts", "orders"] {

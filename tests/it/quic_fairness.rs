@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_pki::Credentials;
 use quorate_protocol::wire::Kind;
 
+use crate::assert_contains;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::flood::Flood;
 use crate::support::raw_frames::{RawConnection, client_endpoint, frame, initial_packets};
@@ -47,9 +48,7 @@ fn member_reconnects_while_a_client_exhausts_its_connection_quota() {
     cluster.kill_and_restart(2);
     cluster.wait_all_ready();
     for (_, rejected) in &groups {
-        for needle in ["client app has", "at most as many as remain free", "different names"] {
-            assert!(rejected.contains(needle), "no {needle:?} in {rejected:?}");
-        }
+        assert_contains(rejected, &["client app has", "at most as many as remain free", "different names"]);
     }
     // An administrator can still connect to both ports.
     let ops = cluster.credentials("ops");

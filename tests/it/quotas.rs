@@ -11,7 +11,7 @@ use crate::support::cluster::runtime;
 use crate::support::http::{HttpClient, HttpResponse};
 use crate::support::s3::version_target;
 use crate::support::workload::address;
-use crate::{wait_for, wait_for_slowly};
+use crate::{poll, poll_slowly, wait_for, wait_for_slowly};
 
 const KIB: usize = 1024;
 
@@ -41,10 +41,7 @@ fn wait_for_values(http: &HttpClient, count: usize) {
 
 /// Repeats a request until it has the given status.
 fn wait_for_status(status: u16, send: impl Fn() -> HttpResponse) -> HttpResponse {
-    wait_for("the status is as expected", || {
-        let response = send();
-        if response.status == status { Ok(response) } else { Err(response.to_string()) }
-    })
+    poll("the status is as expected", send).until(|response| response.status == status)
 }
 
 #[test]
@@ -343,10 +340,8 @@ fn versions_and_markers_count_toward_a_quota_until_deleted_by_id() {
     site.run("quota set bucket:photos 80KiB");
     wait_for_usage(&site, |usage| usage == 80 * KIB);
     let gauge = format!("quorate_bucket_bytes{{bucket=\"photos\"}} {}\n", 80 * KIB);
-    wait_for_slowly("the size of the bucket includes both versions", || {
-        let metrics = site.cluster.http(0).get("/metrics").to_string();
-        if metrics.contains(&gauge) { Ok(()) } else { Err(metrics) }
-    });
+    poll_slowly("the size of the bucket includes both versions", || site.cluster.http(0).get("/metrics").to_string())
+        .until(|metrics| metrics.contains(&gauge));
 
     // The entries run concurrently, and only one of their markers hides an object.
     let entries = format!("<Delete>{}</Delete>", "<Object><Key>a</Key></Object>".repeat(8));

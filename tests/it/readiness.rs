@@ -16,7 +16,7 @@ use crate::wait_for;
 pub(crate) fn wait_for_readyz(http: &HttpClient, text: &str) -> HttpResponse {
     wait_for(&format!("/readyz says {text:?}"), || {
         let response = http.try_request("GET", "/readyz", &[], &[])?;
-        if String::from_utf8_lossy(&response.body).contains(text) { Ok(response) } else { Err(response.to_string()) }
+        if response.text().contains(text) { Ok(response) } else { Err(response.to_string()) }
     })
 }
 

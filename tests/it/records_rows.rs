@@ -14,7 +14,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::fault_proxy::ProxyPeer;
 use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::workload::{EAST, SIDES, WEST, address};
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 /// Number of carts, enough to involve every owner and to include carts with no owner on one side of the network
 /// partition.
@@ -74,10 +74,7 @@ fn record_updates_from_both_sides_of_a_network_partition_merge() {
             if filled.contains(&found) { Ok(()) } else { Err(format!("cart {number}: {found}")) }
         });
     }
-    wait_for("all hints are delivered", || {
-        let pending = cluster.total("quorate_hints_pending");
-        if pending < 1.0 { Ok(()) } else { Err(format!("{pending} hints")) }
-    });
+    poll("all hints are delivered", || cluster.total("quorate_hints_pending")).until(|pending| *pending < 1.0);
     // The next update merges the siblings into one value.
     runtime.block_on(async {
         west.2.record(cart(0)).remove("milk").send().await.expect("the write succeeds");
@@ -312,17 +309,10 @@ fn http_and_command_line_share_rows_and_records() {
     assert_eq!(http(0, "DELETE", heat, "")["deleted"], 3);
     assert_eq!(http(0, "DELETE", "/v1/row/sensors/roof", "")["deleted"], 3);
     assert_eq!(http(1, "GET", "/v1/row/sensors/roof", ""), serde_json::json!({"cells": [], "next": null}));
-    cluster.http(0).put(&format!("{heat}?time=noon"), None, b"1").expect_error(
-        400,
-        "bad_input",
-        &["invalid timestamp"],
-    );
-    cluster.http(0).get("/v1/row/sensors/roof?columns=a").expect_error(
-        400,
-        "bad_input",
-        &["columns requires a family"],
-    );
-    cluster.http(0).get("/v1/row/sensors/roof/Heat").expect_error(400, "bad_input", &["invalid column family name"]);
+    let first = cluster.http(0);
+    first.put(&format!("{heat}?time=noon"), None, b"1").expect_error(400, "bad_input", &["invalid timestamp"]);
+    first.get("/v1/row/sensors/roof?columns=a").expect_error(400, "bad_input", &["columns requires a family"]);
+    first.get("/v1/row/sensors/roof/Heat").expect_error(400, "bad_input", &["invalid column family name"]);
 
     http(0, "PATCH", "/v1/record/default/ann", r#"{"set": {"bread": "2", "milk": "1 l"}}"#);
     cluster.as_app("record unset ann milk").expect_code(0);

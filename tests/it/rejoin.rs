@@ -14,7 +14,7 @@ use crate::readiness::wait_for_readyz;
 use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::raw_frames::RawConnection;
-use crate::{DEADLINE, wait_for};
+use crate::{DEADLINE, poll, wait_for};
 
 const QUARANTINE_ENDED: &str = "the quarantine after the rejoin has ended";
 
@@ -64,10 +64,8 @@ fn lost_disk_rejoins_while_another_node_is_down() {
     let assert_unverified = |cluster: &TestCluster| {
         wait_for_readyz(&cluster.http(0), "may have lost acknowledged writes").expect(503);
         cluster.wait_connected(&[0, 1]);
-        wait_for("n1 stores writes", || match cluster.http(0).put("/v1/kv/t/new?timeout_ms=300", None, b"v") {
-            response if response.status == 200 => Ok(()),
-            response => Err(response.to_string()),
-        });
+        poll("n1 stores writes", || cluster.http(0).put("/v1/kv/t/new?timeout_ms=300", None, b"v"))
+            .until(|response| response.status == 200);
         for item in ["/v1/kv/t/k?quorum=strict&timeout_ms=300", "/v1/kv/t.cas/k?timeout_ms=300"] {
             let response = cluster.http(1).get(item);
             assert!(response.status >= 500, "{response}");

@@ -11,7 +11,7 @@ use crate::support::command::shell;
 use crate::support::process::Signal;
 use crate::support::raw_frames::RawConnection;
 use crate::support::s3::S3Client;
-use crate::{DEADLINE, wait_for};
+use crate::{DEADLINE, poll, wait_for};
 
 /// Starts a cluster of one node, with `settings` appended to its configuration.
 fn start(settings: impl FnOnce(&TestCluster) -> String) -> TestCluster {
@@ -29,10 +29,8 @@ fn access_key_is_refused_once_it_has_expired() {
     let [valid, expiring] = ["1h", "1ms"]
         .map(|lifetime| cluster.access(&format!("key add app --json --expires {lifetime}")).expect_code(0).json());
     list_buckets(&valid).expect(200);
-    wait_for("the key has expired", || match list_buckets(&expiring) {
-        response if response.status == 403 && response.to_string().contains("has expired") => Ok(()),
-        response => Err(response.to_string()),
-    });
+    poll("the key has expired", || list_buckets(&expiring))
+        .until(|response| response.status == 403 && response.to_string().contains("has expired"));
     assert!(cluster.access("key list --json").text().contains(valid["expires"].as_str().unwrap()));
 
     cluster.write("secret", "a-long-secret");

@@ -78,7 +78,7 @@ fn help_and_errors_lead_to_an_ordered_table() {
     assert!(admin("create jobs~4.cas").expect_code(0).text().starts_with("jobs~4.cas: ordered (4 stripes)"));
     admin("create jobs.cas").expect_code(0).expect_stderr(&["also a table jobs~4.cas"]);
     cluster.as_app("scan --table jobs.cas").expect_code(4).expect_stderr(&["also a table jobs~4.cas"]);
-    assert!(admin("list").expect_code(0).text().contains("key (16 stripes)"));
+    admin("list").expect_code(0).expect_stdout(&["key (16 stripes)"]);
     let listed = http.get("/v1/tables").expect(200).json();
     assert_eq!(
         [&listed["tables"]["pages~16"]["stripes"], &listed["tables"]["jobs.cas"]["stripes"]],

@@ -216,8 +216,7 @@ fn stalled_http_threads_are_reported_and_stop_the_watchdog_pings() {
         message if message.contains("WATCHDOG=1") => Err(message),
         _ => Ok(()),
     });
-    let status = cluster.as_app("status --check").expect_code(1).text();
-    assert!(status.contains("the HTTP thread has not responded"), "{status}");
+    cluster.as_app("status --check").expect_code(1).expect_stdout(&["the HTTP thread has not responded"]);
 
     set_rule(&cluster, 0, None);
     cluster.wait_all_ready();

@@ -36,7 +36,7 @@ use crate::support::process::Signal;
 use crate::support::raw_frames::{RawConnection, UNFENCED, frame};
 use crate::support::s3_proxy::{ProxiedCommand, S3Request};
 use crate::support::workload::address;
-use crate::{DEADLINE, wait_for, wait_for_slowly};
+use crate::{DEADLINE, poll, poll_slowly, wait_for, wait_for_slowly};
 
 const NODES: usize = 6;
 const ACCOUNTS: u64 = 12;
@@ -235,10 +235,7 @@ fn start_stalled(source: &Site, repository: &Repository, options: &str) -> Proxi
 }
 
 fn wait_for_no_pins(site: &Site) {
-    wait_for("all pins have ended", || match site.cluster.total("quorate_snapshot_pins") {
-        0.0 => Ok(()),
-        pins => Err(format!("{pins} pins")),
-    });
+    poll("all pins have ended", || site.cluster.total("quorate_snapshot_pins")).until(|pins| *pins == 0.0);
 }
 
 /// The chunks are deleted at once, as the garbage collector would delete them during a long backup.
@@ -264,10 +261,8 @@ fn backup_has_what_is_deleted_or_moved_away_after_its_instant() {
         _ => Ok(()),
     });
     change(&source.cluster, &["--weight", "n1=4"]);
-    wait_for("a former owner keeps its copy", || match cluster_command(&source.cluster, &["progress"]).text() {
-        text if text.contains("for a backup") => Ok(()),
-        text => Err(text),
-    });
+    poll("a former owner keeps its copy", || cluster_command(&source.cluster, &["progress"]).text())
+        .until(|text| text.contains("for a backup"));
     let (code, output) = backup.deny(|_| false);
     assert!(code == Some(0) && !output.contains("warning"), "{output}");
 
@@ -493,10 +488,8 @@ fn value_that_expires_after_the_instant_is_saved() {
     let repository = store.host_repository("r");
     source.run("put k v --table t --ttl 15s");
     let backup = start_stalled(&source, &repository, "");
-    wait_for_slowly("the value expires", || match source.command("get k --table t").run() {
-        output if output.stderr.contains("not found") => Ok(()),
-        output => Err(output.to_string()),
-    });
+    poll_slowly("the value expires", || source.command("get k --table t").run())
+        .until(|output| output.stderr.contains("not found"));
     assert_eq!(backup.deny(|_| false).0, Some(0));
     assert_counts(&source.restore(&repository, "latest --existing skip"), &[("expired", 1)]);
 }

@@ -19,10 +19,10 @@ use crate::support::process::Process;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Runs a server with `config` and asserts that it exits with code 1.
-fn expect_startup_failure(cluster: &TestCluster, config: &str) -> CommandOutput {
+/// Runs a server with `config`, and asserts that it exits with code 1 and an error that has all `needles`.
+fn assert_fails(cluster: &TestCluster, config: &str, needles: &[&str]) -> CommandOutput {
     cluster.write("bad.toml", config);
-    cluster.without_profile().args(["server", "--config", "bad.toml"]).run().expect_code(1)
+    cluster.without_profile().args(["server", "--config", "bad.toml"]).run().expect_code(1).expect_stderr(needles)
 }
 
 /// Returns the first node's configuration with the first occurrence of `text` replaced.
@@ -35,12 +35,12 @@ fn config_with(cluster: &TestCluster, text: &str, replacement: &str) -> String {
 #[test]
 fn configuration_errors_name_the_field_and_the_remedy() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
-    expect_startup_failure(&cluster, &config_with(&cluster, "durability", "durabilty")).expect_stderr(&[
-        "bad.toml:5",
-        "durabilty",
-        "durability",
-    ]);
-    expect_startup_failure(&cluster, "name = ").expect_stderr(&["bad.toml:1"]);
+    assert_fails(
+        &cluster,
+        &config_with(&cluster, "durability", "durabilty"),
+        &["bad.toml:5", "durabilty", "durability"],
+    );
+    assert_fails(&cluster, "name = ", &["bad.toml:1"]);
     let none = cluster.without_profile().args(["server", "--config", "none.toml"]).run();
     none.expect_code(1).expect_stderr(&["none.toml", "does not exist"]);
     CliCommand::new().args(["server"]).run().expect_code(1).expect_stderr(&["QUORATE_LISTEN", "configuration file"]);
@@ -53,7 +53,7 @@ fn key_readable_by_others_prevents_startup() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let key = cluster.path("certs/n1.key");
     change_mode(&key, 0o644);
-    expect_startup_failure(&cluster, &cluster.config(0)).expect_stderr(&["n1.key", "0644", "chmod 600"]);
+    assert_fails(&cluster, &cluster.config(0), &["n1.key", "0644", "chmod 600"]);
 }
 
 #[test]
@@ -66,17 +66,16 @@ fn invalid_certificates_prevent_startup() {
     let old = authority.issue("old", node, DAY, CertTime::now().before(DAY * 10)).expect("failed to issue");
     old.write(&certs, "old").expect("failed to write the certificate and key");
     let expired_config = cluster.config(0).replace("certs/n1.", "certs/old.");
-    expect_startup_failure(&cluster, &expired_config).expect_stderr(&["old.crt", "expired at", "quorate cert"]);
+    assert_fails(&cluster, &expired_config, &["old.crt", "expired at", "quorate cert"]);
 
     // Client and administrator certificates do not identify a node.
     for (identity, role) in [("app", "client app"), ("ops", "admin")] {
         let config = cluster.config(0).replace("certs/n1.", &format!("certs/{identity}."));
-        expect_startup_failure(&cluster, &config).expect_stderr(&[
-            &format!("{identity}.crt"),
-            role,
-            "not a node certificate",
-            "quorate cert node",
-        ]);
+        assert_fails(
+            &cluster,
+            &config,
+            &[&format!("{identity}.crt"), role, "not a node certificate", "quorate cert node"],
+        );
     }
 
     // A certificate from another cluster's CA.
@@ -84,20 +83,20 @@ fn invalid_certificates_prevent_startup() {
     make_certificates(other.path());
     let foreign = path_string(&other.path().join("certs/n1."));
     let config = cluster.config(0).replace("certs/n1.", &foreign);
-    expect_startup_failure(&cluster, &config).expect_stderr(&["n1.crt", "belongs to cluster", "one cluster"]);
+    assert_fails(&cluster, &config, &["n1.crt", "belongs to cluster", "one cluster"]);
     // A certificate from a CA with the same cluster ID but a different key.
     let (id, forged) = (authority.cluster().to_string(), path_string(&other.path().join("forged")));
     let cert = |arguments: &[&str]| CliCommand::new().args(["cert", "--dir", &forged]).args(arguments).run();
     cert(&["ca", "--cluster", &id]).expect_code(0);
     cert(&["node", "n1"]).expect_code(0);
     let config = cluster.config(0).replace("certs/n1.", &format!("{forged}/n1."));
-    expect_startup_failure(&cluster, &config).expect_stderr(&["n1.crt", "cannot verify the certificate", "ca.crt"]);
+    assert_fails(&cluster, &config, &["n1.crt", "cannot verify the certificate", "ca.crt"]);
     // A key that does not match the certificate.
-    expect_startup_failure(&cluster, &config_with(&cluster, "certs/n1.key", "certs/n2.key")).expect_stderr(&[
-        "n2.key",
-        "does not match",
-        "pair",
-    ]);
+    assert_fails(
+        &cluster,
+        &config_with(&cluster, "certs/n1.key", "certs/n2.key"),
+        &["n2.key", "does not match", "pair"],
+    );
 }
 
 #[test]
@@ -108,17 +107,11 @@ fn port_in_use_error_suggests_a_remedy() {
         let taken = (control.ip(), control.port() + offset);
         let guard = UdpSocket::bind(taken).expect("the port is reserved");
         let port = taken.1.to_string();
-        expect_startup_failure(&cluster, &cluster.config(0)).expect_stderr(&[
-            "UDP port",
-            &port,
-            "in use",
-            "configure another port",
-        ]);
+        assert_fails(&cluster, &cluster.config(0), &["UDP port", &port, "in use", "configure another port"]);
         drop(guard);
     }
     let guard = TcpListener::bind(cluster.ports.http(0)).expect("the port is reserved");
-    expect_startup_failure(&cluster, &cluster.config(0))
-        .expect_stderr(&[&cluster.ports.http(0).port().to_string(), "in use"]);
+    assert_fails(&cluster, &cluster.config(0), &[&cluster.ports.http(0).port().to_string(), "in use"]);
     drop(guard);
 }
 
@@ -131,19 +124,14 @@ fn data_directory_rejects_another_process_node_or_cluster() {
     let other_ports =
         config_with(&cluster, &cluster.ports.control(0).to_string(), &cluster.ports.control(5).to_string());
     let other_ports = other_ports.replace(&cluster.ports.http(0).to_string(), &cluster.ports.http(5).to_string());
-    let locked = expect_startup_failure(&cluster, &other_ports).expect_stderr(&[
-        "data directory",
-        "n1",
-        "in use",
-        "a different directory",
-    ]);
+    let locked = assert_fails(&cluster, &other_ports, &["data directory", "n1", "in use", "a different directory"]);
     assert!(!locked.stderr.contains("panicked"), "{locked}");
     cluster.assert_running(&[0, 1, 2]);
 
     cluster.nodes[0].kill();
     // Another node of the same cluster is rejected.
     let config = cluster.config(0).replace("certs/n1.", "certs/n2.");
-    expect_startup_failure(&cluster, &config).expect_stderr(&["n1", "belongs to node", "a different directory"]);
+    assert_fails(&cluster, &config, &["n1", "belongs to node", "a different directory"]);
     // The same node ID in another cluster is rejected.
     let output =
         CliCommand::new().args(["cert", "--dir", &path_string(&cluster.path("other")), "ca"]).run().expect_code(0);
@@ -152,7 +140,7 @@ fn data_directory_rejects_another_process_node_or_cluster() {
     let node = ["cert", "--dir", &path_string(&cluster.path("other")), "node", "n1", "--id", &id];
     CliCommand::new().args(node).run().expect_code(0);
     let config = cluster.config(0).replace("certs/", "other/");
-    expect_startup_failure(&cluster, &config).expect_stderr(&["n1", "belongs to cluster", "certificates"]);
+    assert_fails(&cluster, &config, &["n1", "belongs to cluster", "certificates"]);
 
     // The failed starts left the data intact.
     cluster.start_node(0);
@@ -191,8 +179,7 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     let state = runtime.block_on(administrator.state()).expect("an administrator may read the state");
     let spec = state.spec.expect("the cluster was just created");
     // Repeating the same spec succeeds, through both the CLI and the client library.
-    let again = cluster.create().expect_code(0);
-    assert!(again.text().contains("already a member"), "{again}");
+    cluster.create().expect_code(0).expect_stdout(&["already a member"]);
     let same =
         runtime.block_on(administrator.create(&spec, FormatLevel::LATEST)).expect("repeating the same spec succeeds");
     assert_eq!(same.spec.as_ref(), Some(&spec));

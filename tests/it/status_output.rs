@@ -14,7 +14,7 @@ use crate::support::process::Signal;
 use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::pty::{TerminalAction, TerminalOutput, TerminalSize, run_on_terminal};
 use crate::support::raw_frames::{RawConnection, frame};
-use crate::{wait_for, wait_for_slowly};
+use crate::{assert_contains, poll, wait_for, wait_for_slowly};
 
 const WIDE: TerminalSize = TerminalSize { columns: 150, rows: 24 };
 
@@ -56,10 +56,8 @@ fn status_shows_node_state_storage_and_unreachable_nodes() {
     }
 
     cluster.nodes[2].kill();
-    let json = wait_for("the other nodes report n3 as unreachable", || {
-        let json = status(&cluster);
-        if node(&json, "nodes", "n3")["state"] == "unreachable" { Ok(json) } else { Err(json.to_string()) }
-    });
+    let json = poll("the other nodes report n3 as unreachable", || status(&cluster))
+        .until(|json| node(json, "nodes", "n3")["state"] == "unreachable");
     let down = node(&json, "nodes", "n3");
     assert_eq!((&down["reachable"], &down["liveness"]), (&false.into(), &"unreachable".into()), "{json}");
     assert!(down["error"].as_str().is_some_and(|error| !error.is_empty()), "{json}");
@@ -83,9 +81,7 @@ fn status_shows_node_state_storage_and_unreachable_nodes() {
     let arguments = ["--profile", &profile, "status", "--timeout", "1s"];
     let output = run_on_terminal(narrow, cluster.path("").as_path(), &arguments, &[], TerminalAction::Wait);
     assert_eq!(output.code, Some(0), "{output:?}");
-    for color in ["\u{1b}[32malive", "\u{1b}[31munreachable", "\u{1b}[33m2 of 3"] {
-        assert!(output.output.contains(color), "no {color:?} in {output:?}");
-    }
+    assert_contains(&output.output, &["\u{1b}[32malive", "\u{1b}[31munreachable", "\u{1b}[33m2 of 3"]);
     let lines = output.lines();
     let table: Vec<_> = lines.iter().skip_while(|line| !line.starts_with("NODE")).take(4).collect();
     assert!(table.len() == 4 && table.iter().all(|line| line.chars().count() <= 60), "{lines:#?}");
@@ -368,10 +364,7 @@ fn log_format_adapts_to_terminal_journal_or_file() {
     // The default for a file is JSON, with the node name in every line.
     cluster.nodes[0].set_env("RUST_LOG", "quorate=debug");
     cluster.start_node(0);
-    let log = wait_for("the node writes a log line", || {
-        let log = cluster.nodes[0].log();
-        if log.contains("\"level\":") { Ok(log) } else { Err(log) }
-    });
+    let log = poll("the node writes a log line", || cluster.nodes[0].log()).until(|log| log.contains("\"level\":"));
     let lines: Vec<Json> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     assert!(lines.iter().any(|line| line["level"] == "DEBUG"), "RUST_LOG had no effect:\n{log}");
     for line in &lines {

@@ -139,12 +139,8 @@ fn restarted_node_does_not_resurrect_settings_or_items() {
         read(&cluster, key).expect_code(4);
     }
     cluster.quorate().args(["keys", "--table", TABLE]).run().expect_code(4);
-    assert!(
-        table(&cluster, 2, &["drop", TABLE, "--yes"])
-            .expect_code(0)
-            .text()
-            .contains("table carts has no items or settings")
-    );
+    let again = table(&cluster, 2, &["drop", TABLE, "--yes"]).expect_code(0);
+    again.expect_stdout(&["table carts has no items or settings"]);
 
     // Reuse the name, and check that the result survives a restart of all nodes.
     table(&cluster, 2, &["create", TABLE, "--versions", "9"]).expect_code(0);

@@ -32,7 +32,7 @@ fn expired_value_is_hidden_and_then_purged_from_every_replica() {
     let json: Json =
         serde_json::from_str(&run(&["get", "by cli", "--json"]).expect_code(0).text()).expect("invalid JSON");
     let expiry = json["versions"][0]["expires_at"].as_str().expect("expected a timestamp").to_owned();
-    assert!(run(&["key", "inspect", "by cli"]).expect_code(0).text().contains("value, expires in 59m"));
+    run(&["key", "inspect", "by cli"]).expect_code(0).expect_stdout(&["value, expires in 59m"]);
 
     // Set a TTL through an HTTP put, an HTTP batch and the Rust client.
     let http = cluster.http(1);

@@ -24,7 +24,7 @@ use crate::support::process::Signal;
 use crate::support::raw_frames::{RawConnection, frame, hello_for};
 use crate::support::s3::S3Client;
 use crate::support::workload::address;
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 const OLD: FormatLevel = FormatLevel::LATEST;
 const NEW: FormatLevel = FormatLevel::NEXT;
@@ -367,10 +367,8 @@ fn interrupted_command_is_reported_completed_and_audited() {
         assert_eq!(storage_format(&cluster, node), 13);
         assert!(!cluster.nodes[node].log().contains("link down"));
     }
-    wait_for("the audit log has the command", || {
-        let text = cluster.as_admin("audit").text();
-        if text.contains("n1,n2,n3  cluster.enable_formats  enable level 5  ok") { Ok(()) } else { Err(text) }
-    });
+    poll("the audit log has the command", || cluster.as_admin("audit").text())
+        .until(|text| text.contains("n1,n2,n3  cluster.enable_formats  enable level 5  ok"));
 }
 
 #[test]

@@ -18,7 +18,7 @@ use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
 use crate::support::command::{CommandOutput, shell};
 use crate::support::process::{PROGRAM, Process, Signal};
 use crate::support::workload::address;
-use crate::{DEADLINE, deletes, wait_for, wait_for_slowly, wait_for_within};
+use crate::{DEADLINE, deletes, poll, wait_for, wait_for_slowly, wait_for_within};
 
 /// The sorted values of each key.
 type Contents = BTreeMap<String, Vec<String>>;
@@ -220,10 +220,8 @@ fn watch_begins_while_two_of_five_nodes_are_down() {
     cluster.nodes[3].kill();
     cluster.nodes[4].signal(Signal::STOP);
     let curl = format!("curl -sN --max-time 3 --oauth2-bearer {TOKEN} http://{}/v1/watch/t", cluster.ports.http(0));
-    wait_for("a watch over HTTP begins within the default timeout", || {
-        let events = shell(&curl, &cluster.path("")).text();
-        if events.contains("event: checkpoint") { Ok(()) } else { Err(events) }
-    });
+    poll("a watch over HTTP begins within the default timeout", || shell(&curl, &cluster.path("")).text())
+        .until(|events| events.contains("event: checkpoint"));
     let cursor = last_cursor(cluster.as_app("watch --table t --exit-after 0"));
     cluster.start_node(3);
     cluster.as_app(&format!("watch --table t --cursor {cursor}")).expect_code(9);
@@ -245,10 +243,7 @@ fn watch_ends_on_a_signal_or_a_closed_pipe_without_passing_unwritten_changes() {
         command.args("--profile client.toml watch --table t --cursor-file t.cursor".split(' '));
         let mut child = command.current_dir(cluster.path("")).stdout(Stdio::piped()).spawn().unwrap();
         let pipe = child.stdout.take().unwrap();
-        wait_for("the pipe fills", || match rustix::io::ioctl_fionread(&pipe).unwrap() {
-            8_192.. => Ok(()),
-            bytes => Err(bytes.to_string()),
-        });
+        poll("the pipe fills", || rustix::io::ioctl_fionread(&pipe).unwrap()).until(|bytes| *bytes >= 8_192);
         match is_signaled {
             true => rustix::process::kill_process(rustix::process::Pid::from_child(&child), Signal::TERM).unwrap(),
             false => drop(pipe),

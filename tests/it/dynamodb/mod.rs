@@ -12,7 +12,7 @@ use serde_json::{Value as Json, json};
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::dynamodb::{DynamoDbClient, DynamoDbError};
-use crate::{wait_for, wait_for_slowly};
+use crate::{poll, wait_for_slowly};
 
 fn item(id: u32) -> Json {
     json!({ "id": { "S": id.to_string() }, "price": { "N": "1.5" } })
@@ -90,10 +90,7 @@ fn one_killed_node_causes_no_error_and_two_cause_a_503() {
     cluster.nodes[1].kill();
     assert_eq!(get(&clients[2], "things", 0).unwrap_err().status, 503);
     assert!(cluster.http(2).metric("quorate_dynamodb_server_errors_total") > 0.0);
-    wait_for("the health check fails", || match clients[2].http.get("/") {
-        response if response.status == 503 => Ok(()),
-        response => Err(response.to_string()),
-    });
+    poll("the health check fails", || clients[2].http.get("/")).until(|response| response.status == 503);
 }
 
 #[test]

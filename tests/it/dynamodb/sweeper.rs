@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::json;
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::wait_for_slowly;
+use crate::{poll_slowly, wait_for_slowly};
 
 #[test]
 #[ignore = "system"]
@@ -39,15 +39,13 @@ fn index_is_built_online_and_expired_items_leave_it() {
     let ttl = json!({ "Enabled": true, "AttributeName": "expires" });
     call("UpdateTimeToLive", json!({ "TableName": "things", "TimeToLiveSpecification": ttl }));
     wait_for_count(1);
-    wait_for_slowly("the expired items are counted", || {
-        let count = cluster.total("quorate_dynamodb_expired_items_total");
-        if count > 0.0 { Ok(()) } else { Err(format!("the count is {count}")) }
-    });
+    poll_slowly("the expired items are counted", || cluster.total("quorate_dynamodb_expired_items_total"))
+        .until(|count| *count > 0.0);
 
     let verify = |line: &str| cluster.quorate().args(["dynamodb", "verify"]).args(line.split(' ')).run();
     let report = verify("things --admin ops --json").expect_code(0).json();
     assert_eq!([&report["items"], &report["indexes"][0]["items"], &report["missing_entries"]], [1, 1, 0]);
-    assert!(verify("things").expect_code(0).text().contains("index by-expiry: 1 item, "));
+    verify("things").expect_code(0).expect_stdout(&["index by-expiry: 1 item, "]);
     verify("missing --admin ops").expect_code(4).expect_stderr(&["table missing does not exist"]);
     cluster.access("revoke app dynamodb:*").expect_code(0);
     wait_for_slowly("the client is denied", || verify("things").check_code(8));

@@ -49,7 +49,7 @@ fn every_attribute_type_survives_and_only_replace_overwrites_an_item() {
     run("export source out").expect_code(0);
     // The second import finds the item of the first.
     for _ in 0..2 {
-        assert!(run("import target out").expect_code(0).text().contains("1 equal, 0 different"));
+        run("import target out").expect_code(0).expect_stdout(&["1 equal, 0 different"]);
         assert_eq!(scan(client, "target"), std::slice::from_ref(&item));
     }
     let changed = json!({ "id": item["id"] });

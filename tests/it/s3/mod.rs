@@ -21,7 +21,7 @@ use crate::support::http::HttpClient;
 use crate::support::process::Signal;
 use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::s3::S3Client;
-use crate::{wait_for, wait_for_slowly};
+use crate::{poll_slowly, wait_for};
 
 /// The timeout of a shell command, long enough for a backup on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -326,10 +326,7 @@ fn back_up(fill: &str, speed: u32) {
         let line = format!("{}{restic} --limit-upload {speed} backup tree", s3.environment());
         let directory = s3.cluster.path("");
         let backup = std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT * 4));
-        wait_for_slowly("the backup has started", || match stored(&s3) {
-            now if now > before => Ok(()),
-            now => Err(format!("{now} files are stored")),
-        });
+        poll_slowly("the backup has started", || stored(&s3)).until(|now| *now > before);
         s3.cluster.nodes[node].kill();
         assert!(!backup.is_finished(), "the backup finished before n{} was killed", node + 1);
         s3.cluster.start_node(node);

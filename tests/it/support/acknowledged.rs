@@ -24,7 +24,7 @@ pub(crate) fn write(http: &HttpClient, keys: Range<usize>, acked: &mut Acknowled
 pub(crate) fn assert_all_readable(http: &HttpClient, acked: &Acknowledged) {
     for (key, value) in acked {
         let response = http.get(&item_path(TABLE, key)).expect(200);
-        assert_eq!(String::from_utf8_lossy(&response.body), *value, "{key} of {} at {}", acked.len(), http.address);
+        assert_eq!(response.text(), *value, "{key} of {} at {}", acked.len(), http.address);
         assert_eq!(response.header("quorate-versions"), Some("1"), "{key} at {}", http.address);
     }
 }

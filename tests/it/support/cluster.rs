@@ -29,7 +29,7 @@ use super::command::{CliCommand, CommandOutput};
 use super::fault_proxy::{FaultProxy, NodePorts};
 use super::http::{HttpClient, item_path};
 use super::process::{Process, Signal};
-use crate::{DEADLINE, wait_for};
+use crate::{DEADLINE, poll, wait_for};
 
 /// The bearer token of the principal `app`.
 pub(crate) const TOKEN: &str = "0123456789abcdef0123456789abcdef";
@@ -356,10 +356,7 @@ impl TestCluster {
 
     /// Waits until the [status](Self::status) of a node satisfies `is_expected`.
     pub(crate) fn wait_for_status(&self, node: usize, what: &str, is_expected: impl Fn(&Json) -> bool) {
-        wait_for(what, || {
-            let status = self.status(node);
-            if is_expected(&status) { Ok(()) } else { Err(status.to_string()) }
-        });
+        poll(what, || self.status(node)).until(is_expected);
     }
 
     /// Waits until the given nodes are connected to each other, ready and verified.

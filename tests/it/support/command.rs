@@ -153,6 +153,14 @@ impl CommandOutput {
         if self.code == Some(code) { Ok(()) } else { Err(self.to_string()) }
     }
 
+    /// Asserts that standard output contains all of `needles`.
+    pub(crate) fn expect_stdout(self, needles: &[&str]) -> Self {
+        for needle in needles {
+            assert!(self.text().contains(needle), "no {needle:?} on standard output of\n{self}");
+        }
+        self
+    }
+
     /// Asserts that standard error contains all of `needles`.
     pub(crate) fn expect_stderr(self, needles: &[&str]) -> Self {
         for needle in needles {

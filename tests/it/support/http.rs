@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ureq::http::{HeaderMap, Request};
 
-use crate::wait_for;
+use crate::{poll, wait_for};
 
 /// The client timeout, which exceeds the longest time that a node spends on a request.
 const TIMEOUT: Duration = Duration::from_secs(70);
@@ -90,7 +90,7 @@ impl HttpClient {
 
     /// Returns the current value of a counter or gauge from `/metrics`, summed over its labels.
     pub(crate) fn metric(&self, name: &str) -> f64 {
-        let page = || String::from_utf8_lossy(&self.get("/metrics").body).into_owned();
+        let page = || self.get("/metrics").text();
         // The node caches the page, and builds it from shard stats that are up to 250 ms old.
         let fresh_from = Instant::now() + Duration::from_millis(250);
         let mut text = page();
@@ -108,10 +108,8 @@ impl HttpClient {
 
     /// Waits until the value of a [metric](Self::metric) satisfies `is_expected`.
     pub(crate) fn wait_for_metric(&self, name: &str, is_expected: impl Fn(f64) -> bool) {
-        wait_for(&format!("{name} has the expected value at {}", self.address), || {
-            let value = self.metric(name);
-            if is_expected(value) { Ok(()) } else { Err(value.to_string()) }
-        });
+        poll(&format!("{name} has the expected value at {}", self.address), || self.metric(name))
+            .until(|value| is_expected(*value));
     }
 }
 
@@ -141,6 +139,11 @@ impl HttpResponse {
             assert!(message.contains(needle), "no {needle:?} in the message of\n{self}");
         }
         self
+    }
+
+    /// Returns the body as text.
+    pub(crate) fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
     }
 
     /// Parses the body as JSON.
