@@ -224,11 +224,7 @@ fn cache_is_bounded_and_makes_room_once_leases_end() {
 /// outcome is unknown.
 fn is_stale_after(first: Option<(&str, &Json)>, then: (&str, &Json), bug: Option<InjectedBug>) -> bool {
     let cluster = cluster_with_table();
-    if let Some(bug) = bug {
-        for node in &cluster.nodes {
-            node.database.inject_bug(bug);
-        }
-    }
+    cluster.inject_bug(bug);
     cluster.run(used(&cluster.nodes[1])).unwrap();
     cluster.fail_next(RequestKind::Write, if first.is_some() { Fault::LoseReply } else { Fault::DelayReply(LATENCY) });
     let first = async {

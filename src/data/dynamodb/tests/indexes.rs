@@ -20,7 +20,7 @@ use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::items::with;
-use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestStore, create_table_request};
+use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestStore, all_pages, create_table_request};
 use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
 use crate::indexes::{self, EntryCheck, IndexDefinition, IndexStatus};
 use crate::tables::{CatalogEntry, LeasedTable, TableDefinition, catalog};
@@ -100,9 +100,7 @@ impl Things {
 
     fn with_bug(bug: Option<InjectedBug>) -> Self {
         let things = Self::new();
-        if let Some(bug) = bug {
-            things.cluster.nodes.iter().for_each(|node| node.database.inject_bug(bug));
-        }
+        things.cluster.inject_bug(bug);
         things
     }
 
@@ -123,17 +121,8 @@ impl Things {
         self.cluster.call(operation, read(operation, parameters))
     }
 
-    fn pages(&self, operation: &str, mut parameters: Json) -> Vec<Json> {
-        let mut pages = Vec::new();
-        loop {
-            let page = self.read(operation, &parameters).unwrap();
-            parameters["ExclusiveStartKey"] = page["LastEvaluatedKey"].clone();
-            pages.push(page);
-            if parameters["ExclusiveStartKey"].is_null() {
-                return pages;
-            }
-            assert!(pages.len() < 200, "the pages do not advance");
-        }
+    fn pages(&self, operation: &str, parameters: Json) -> Vec<Json> {
+        all_pages(parameters, |parameters| self.read(operation, parameters))
     }
 
     /// Returns the items of the index `whole`.

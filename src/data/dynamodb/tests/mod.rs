@@ -27,7 +27,9 @@ use serde_json::{Value as Json, json};
 pub(crate) use self::store::{Fault, LATENCY, RequestKind, StoreRequest, TestStore};
 use self::store::{Shared, State};
 use crate::tables::{TableDefinition, TableName, read_definition};
-use crate::{Database, Error, ErrorKind, Invocation, Operation, Requester, ResponseQuota, Session, StorageQuota};
+use crate::{
+    Database, Error, ErrorKind, InjectedBug, Invocation, Operation, Requester, ResponseQuota, Session, StorageQuota,
+};
 
 pub(crate) const REGION: &str = "us-east-1";
 pub(crate) const ACCOUNT: &str = "123456789012";
@@ -170,6 +172,18 @@ impl TestCluster {
         self.set_hook(move |request| fault.take_if(|_| request.kind == kind));
     }
 
+    /// Applies `fault` to all later requests of this kind.
+    pub(crate) fn fail_all(&self, kind: RequestKind, fault: Fault) {
+        self.set_hook(move |request| (request.kind == kind).then_some(fault));
+    }
+
+    /// Injects a bug into all nodes, if there is one.
+    pub(crate) fn inject_bug(&self, bug: Option<InjectedBug>) {
+        if let Some(bug) = bug {
+            self.nodes.iter().for_each(|node| node.database.inject_bug(bug));
+        }
+    }
+
     /// Returns the requests to the store since the last call.
     pub(crate) fn take_requests(&self) -> Vec<StoreRequest> {
         std::mem::take(&mut self.state().requests)
@@ -211,4 +225,31 @@ pub(crate) fn create_table_request(name: &str, partition: (&str, &str), sort: Op
         "KeySchema": schema,
         "BillingMode": "PAY_PER_REQUEST",
     })
+}
+
+/// Returns the body of an `UpdateTable` that creates a global index of whole items, with this key name and type.
+pub(crate) fn create_index_request(table: &str, index: &str, (key, kind): (&str, &str)) -> Json {
+    json!({
+        "TableName": table,
+        "AttributeDefinitions": [{"AttributeName": key, "AttributeType": kind}],
+        "GlobalSecondaryIndexUpdates": [{"Create": {
+            "IndexName": index,
+            "KeySchema": [{"AttributeName": key, "KeyType": "HASH"}],
+            "Projection": {"ProjectionType": "ALL"},
+        }}],
+    })
+}
+
+/// Returns all pages of a `Query` or a `Scan`, which `read` sends with the given parameters.
+pub(crate) fn all_pages(mut parameters: Json, read: impl Fn(&Json) -> Result<Json, Error>) -> Vec<Json> {
+    let mut pages = Vec::new();
+    loop {
+        let page = read(&parameters).unwrap();
+        parameters["ExclusiveStartKey"] = page["LastEvaluatedKey"].clone();
+        pages.push(page);
+        if parameters["ExclusiveStartKey"].is_null() {
+            return pages;
+        }
+        assert!(pages.len() < 1_000, "the pages do not end: {parameters}");
+    }
 }

@@ -10,7 +10,7 @@ use quorate_protocol::types::Address;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::{Fault, LATENCY, RequestKind, TestCluster};
+use super::{Fault, LATENCY, RequestKind, TestCluster, all_pages};
 use crate::envelope::Envelope;
 use crate::tables::TableDefinition;
 use crate::value::tests::item;
@@ -63,17 +63,8 @@ impl Things {
         self.cluster.call(operation, request)
     }
 
-    fn pages(&self, operation: &str, mut parameters: Json) -> Vec<Json> {
-        let mut pages = Vec::new();
-        loop {
-            let page = self.call(operation, &parameters).unwrap();
-            parameters["ExclusiveStartKey"] = page["LastEvaluatedKey"].clone();
-            pages.push(page);
-            assert!(pages.len() < 1_000, "the pages do not end: {parameters}");
-            if parameters["ExclusiveStartKey"].is_null() {
-                return pages;
-            }
-        }
+    fn pages(&self, operation: &str, parameters: Json) -> Vec<Json> {
+        all_pages(parameters, |parameters| self.call(operation, parameters))
     }
 
     fn items(&self, operation: &str, parameters: Json) -> Vec<Json> {

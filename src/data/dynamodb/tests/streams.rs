@@ -11,7 +11,10 @@ use quorate_protocol::wire::{FailureCode, WritePurpose};
 use serde_json::{Value as Json, json};
 
 use super::write_path::limited_requester;
-use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestRequester, TestStore, create_table_request};
+use super::{
+    ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestRequester, TestStore, create_index_request,
+    create_table_request,
+};
 use crate::streams::{CutCause, PassStart, begin_pass, end_pass, maintain, trim};
 use crate::sweeper::Sweeper;
 use crate::tables::LeasedTable;
@@ -61,15 +64,24 @@ impl Fixture {
         let cluster = TestCluster::new();
         for node in &cluster.nodes {
             node.database.set_stream_limits(RETENTION, shards);
-            if let Some(bug) = bug {
-                node.database.inject_bug(bug);
-            }
         }
+        cluster.inject_bug(bug);
         Self { arn: create(&cluster, "things", view), cluster }
     }
 
     fn increment(&self, node: usize, k: impl std::fmt::Display) -> Result<Json, Error> {
         self.cluster.run(self.cluster.nodes[node].call("UpdateItem", increment(k)))
+    }
+
+    /// Increments the item `a` through the first node, `count` times in a row.
+    fn count_to(&self, count: usize) {
+        (0..count).for_each(|_| drop(self.increment(0, "a").unwrap()));
+    }
+
+    /// Increments the items `0..count` concurrently through the first node.
+    fn increment_at_once(&self, count: usize) {
+        let writes = (0..count).map(|k| self.cluster.nodes[0].call("UpdateItem", increment(k)));
+        assert!(self.cluster.run(join_all(writes)).iter().all(Result::is_ok));
     }
 
     fn set_stream(&self, view: Option<&str>) -> Result<Json, Error> {
@@ -224,8 +236,7 @@ fn expiry_is_recorded_as_a_deletion_by_the_service() {
 fn iterators_and_limits_address_each_record_of_a_shared_slot() {
     let fixture = Fixture::new(BOTH, 1, None);
     let start = fixture.describe().unwrap()["Shards"][0]["SequenceNumberRange"]["StartingSequenceNumber"].take();
-    let writes = (0..7).map(|k| fixture.cluster.nodes[0].call("UpdateItem", increment(k)));
-    assert!(fixture.cluster.run(join_all(writes)).iter().all(Result::is_ok));
+    fixture.increment_at_once(7);
     assert!(fixture.stored_items() <= 2);
     let mut latest = fixture.iterator("LATEST");
     fixture.increment(1, "last").unwrap();
@@ -530,9 +541,7 @@ fn write_with_a_stream_takes_at_most_eight_requests() {
 #[test]
 fn old_records_are_trimmed_only_by_an_agreed_clock() {
     let fixture = Fixture::new(BOTH, 1, None);
-    for _ in 0..3 {
-        fixture.increment(0, "a").unwrap();
-    }
+    fixture.count_to(3);
     let mut early = fixture.iterator("TRIM_HORIZON");
     let mut current = fixture.iterator("LATEST");
     let number = fixture.records()[2]["dynamodb"]["SequenceNumber"].take();
@@ -574,8 +583,7 @@ fn read_that_a_trim_overtakes_reports_trimmed_data() {
 #[test]
 fn checkpoint_stays_valid_if_no_later_record_was_trimmed() {
     let fixture = Fixture::new(BOTH, 1, None);
-    let writes = (0..7).map(|k| fixture.cluster.nodes[0].call("UpdateItem", increment(k)));
-    assert!(fixture.cluster.run(join_all(writes)).iter().all(Result::is_ok));
+    fixture.increment_at_once(7);
     let records = fixture.records();
     fixture.sweep(130);
     assert!(fixture.records().is_empty());
@@ -624,11 +632,10 @@ fn pass_that_outlasts_the_retention_is_not_held_to_the_budget_of_reads() {
         node.database.set_stream_limits(Duration::from_secs(10), 1);
     }
     let fixture = Fixture { arn: create(&cluster, "things", BOTH), cluster };
-    let writes = (0..1_500).map(|k| fixture.cluster.nodes[0].call("UpdateItem", increment(k)));
-    assert!(fixture.cluster.run(join_all(writes)).iter().all(Result::is_ok));
+    fixture.increment_at_once(1_500);
     // Within the budget, most slices would be more than 12 seconds apart.
     let slow = Fault::DelayReply(Duration::from_millis(250));
-    fixture.cluster.set_hook(move |request| (request.kind == RequestKind::Scan).then_some(slow));
+    fixture.cluster.fail_all(RequestKind::Scan, slow);
     fixture.sweep(30);
     assert!(fixture.records().is_empty());
 }
@@ -637,9 +644,7 @@ fn pass_that_outlasts_the_retention_is_not_held_to_the_budget_of_reads() {
 fn interrupted_trimming_resumes_even_on_a_full_disk() {
     let fixture = Fixture::new(BOTH, 1, None);
     let cluster = &fixture.cluster;
-    for _ in 0..600 {
-        fixture.increment(0, "a").unwrap();
-    }
+    fixture.count_to(600);
     fixture.sweep(3);
     cluster.advance(RETENTION);
     let node = &cluster.nodes[0];
@@ -690,16 +695,7 @@ fn every_delete_works_on_a_full_disk_and_has_its_record() {
         fixture.increment(0, k).unwrap();
     }
     fixture.abandon("unpublished", 1);
-    let index = json!({
-        "IndexName": "by-n",
-        "KeySchema": [{"AttributeName": "n", "KeyType": "HASH"}],
-        "Projection": {"ProjectionType": "ALL"},
-    });
-    let attributes = json!([{"AttributeName": "n", "AttributeType": "N"}]);
-    let updates = json!([{"Create": index}]);
-    let request =
-        json!({"TableName": "things", "AttributeDefinitions": attributes, "GlobalSecondaryIndexUpdates": updates});
-    cluster.call("UpdateTable", request).unwrap();
+    cluster.call("UpdateTable", create_index_request("things", "by-n", ("n", "N"))).unwrap();
     let expiry = json!({"Value": {"N": (cluster.nodes[0].store.now().as_millis() / 1_000 - 1).to_string()}});
     let request = json!({"TableName": "things", "Key": key("expired")["Key"], "AttributeUpdates": {"ttl": expiry}});
     cluster.call("UpdateItem", request).unwrap();
@@ -733,9 +729,7 @@ fn i31_cut_keeps_the_newest_records_and_repeats_none() {
         node.database.stream_sizes.set_limit(|_| 2_000);
         // The record is in the log, but its event is still in the item.
         fixture.abandon("published", 2);
-        for _ in 0..100 {
-            fixture.increment(0, "a").unwrap();
-        }
+        fixture.count_to(100);
         let mut early = fixture.iterator("TRIM_HORIZON");
         let name = "things".parse().unwrap();
         let end = cluster.elapsed() + RETENTION / 10;
@@ -784,9 +778,7 @@ fn full_disks_cut_open_and_closed_streams_to_a_megabyte() {
 #[test]
 fn event_that_waits_for_space_keeps_only_later_records_from_a_cut() {
     let fixture = Fixture::new(BOTH, 1, None);
-    for _ in 0..5 {
-        fixture.increment(0, "a").unwrap();
-    }
+    fixture.count_to(5);
     fixture.abandon("unpublished", 1);
     let mut oldest = fixture.iterator("TRIM_HORIZON");
     fixture.fill_disks(false);
@@ -931,12 +923,11 @@ fn closed_stream_ends_and_stays_readable_for_the_retention() {
 #[test]
 fn pass_that_ends_a_stream_is_not_held_to_the_budget_of_reads() {
     let fixture = Fixture::new(BOTH, 1, None);
-    let writes = (0..1_000).map(|k| fixture.cluster.nodes[0].call("UpdateItem", increment(k)));
-    assert!(fixture.cluster.run(join_all(writes)).iter().all(Result::is_ok));
+    fixture.increment_at_once(1_000);
     fixture.set_stream(None).unwrap();
     // Within the budget, the slices would be more than 12 seconds apart.
     let slow = Fault::DelayReply(Duration::from_millis(250));
-    fixture.cluster.set_hook(move |request| (request.kind == RequestKind::Scan).then_some(slow));
+    fixture.cluster.fail_all(RequestKind::Scan, slow);
     fixture.sweep(20);
     assert_eq!(fixture.describe().unwrap()["StreamStatus"], "DISABLED");
 }
@@ -1022,9 +1013,7 @@ fn name_keeps_eight_streams_of_its_table_and_eight_of_deleted_ones() {
 fn slot_that_cannot_be_deleted_does_not_stop_trimming() {
     let fixture = Fixture::new(BOTH, 1, None);
     let cluster = &fixture.cluster;
-    for _ in 0..300 {
-        fixture.increment(0, "a").unwrap();
-    }
+    fixture.count_to(300);
     let stream = cluster.definition("things").streams[0].id.storage().as_bytes().clone();
     let slot =
         |number: u64| Address::new(stream.clone(), vec![0].into(), number.to_be_bytes().to_vec().into()).unwrap();

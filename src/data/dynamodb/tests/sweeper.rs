@@ -10,7 +10,7 @@ use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, DYNAMODB_TRANSACT
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::{Fault, RequestKind, TestCluster, TestStore};
+use super::{Fault, RequestKind, TestCluster, TestStore, create_index_request};
 use crate::envelope::{Attempt, EntryName, Envelope, Intent, Pending};
 use crate::indexes::IndexStatus;
 use crate::streams::StreamStatus;
@@ -72,21 +72,9 @@ fn create_with_ttl(cluster: &TestCluster, name: &str) -> TableDefinition {
     cluster.definition(name)
 }
 
-fn index_request(index: &str) -> Json {
-    json!({
-        "TableName": "things",
-        "AttributeDefinitions": [{"AttributeName": "t", "AttributeType": "N"}],
-        "GlobalSecondaryIndexUpdates": [{"Create": {
-            "IndexName": index,
-            "KeySchema": [{"AttributeName": "t", "KeyType": "HASH"}],
-            "Projection": {"ProjectionType": "ALL"},
-        }}],
-    })
-}
-
 /// Adds an index on `t` to the table `things`, and returns its ID.
 fn add_index(cluster: &TestCluster) -> TableId {
-    cluster.call("UpdateTable", index_request("by-t")).unwrap();
+    cluster.call("UpdateTable", create_index_request("things", "by-t", ("t", "N"))).unwrap();
     cluster.definition("things").indexes.pop().unwrap().id
 }
 
@@ -218,8 +206,7 @@ fn sweeper_whose_copy_of_the_catalog_is_unverified_asks_the_other_owners() {
     let cluster = TestCluster::new();
     let table = create_with_ttl(&cluster, "things");
     put_many(&cluster, &table, 1, -1);
-    cluster
-        .set_hook(|request| (request.kind == RequestKind::LocalScan).then_some(Fault::Fail(FailureCode::Unreadable)));
+    cluster.fail_all(RequestKind::LocalScan, Fault::Fail(FailureCode::Unreadable));
     assert!(Runner::new(&cluster, 0).reaches(&table.id, 0, 1));
 }
 
@@ -318,9 +305,7 @@ fn expiry_of_a_thousand_items_a_second_keeps_up_with_slow_writes() {
     let cluster = TestCluster::new();
     let table = create_with_ttl(&cluster, "things");
     put_many(&cluster, &table, 2_000, -1);
-    cluster.set_hook(|request| {
-        (request.kind == RequestKind::Write).then_some(Fault::DelayReply(Duration::from_millis(60)))
-    });
+    cluster.fail_all(RequestKind::Write, Fault::DelayReply(Duration::from_millis(60)));
     assert!(Runner::new(&cluster, 0).reaches(&table.id, 0, 2));
 }
 
@@ -331,9 +316,7 @@ fn reads_that_change_nothing_take_two_percent_of_the_time_of_all_tables() {
     for table in &tables {
         put_many(&cluster, table, 40, 10_000);
     }
-    cluster.set_hook(|request| {
-        (request.kind == RequestKind::Scan).then_some(Fault::DelayReply(Duration::from_millis(30)))
-    });
+    cluster.fail_all(RequestKind::Scan, Fault::DelayReply(Duration::from_millis(30)));
     let mut runner = Runner::new(&cluster, 0);
     runner.run(10);
     cluster.take_requests();
@@ -409,7 +392,13 @@ fn is_last_write_indexed(bug: Option<InjectedBug>) -> bool {
         cluster.sleep(Duration::from_millis(120)).await;
         cluster.nodes[2].call("PutItem", request("last")).await.unwrap();
     };
-    cluster.run(join(cluster.nodes[0].call("UpdateTable", index_request("by-t")), join(sweep, write))).0.unwrap();
+    cluster
+        .run(join(
+            cluster.nodes[0].call("UpdateTable", create_index_request("things", "by-t", ("t", "N"))),
+            join(sweep, write),
+        ))
+        .0
+        .unwrap();
     assert!(is_active(&cluster));
     addresses(&cluster, &cluster.definition("things").indexes[0].id).len() == 2
 }

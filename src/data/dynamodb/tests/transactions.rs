@@ -11,7 +11,7 @@ use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::write_path::limited_requester;
-use super::{ADMIN, Fault, RequestKind, StoreRequest, TestCluster, TestRequester};
+use super::{ADMIN, Fault, RequestKind, StoreRequest, TestCluster, TestRequester, create_index_request};
 use crate::envelope::Envelope;
 use crate::transactions::Recovery;
 use crate::{Error, ErrorKind};
@@ -472,16 +472,7 @@ fn repeat_succeeds_although_a_newer_index_rejects_its_put() {
         let send =
             |token: &str| cluster.call(WRITE, with(actions([put(0, bytes)]), json!({"ClientRequestToken": token})));
         send("first").unwrap();
-        let index = json!({
-            "TableName": "even",
-            "AttributeDefinitions": [{"AttributeName": "data", "AttributeType": kind}],
-            "GlobalSecondaryIndexUpdates": [{"Create": {
-                "IndexName": "index",
-                "KeySchema": [{"AttributeName": "data", "KeyType": "HASH"}],
-                "Projection": {"ProjectionType": "ALL"},
-            }}],
-        });
-        cluster.call("UpdateTable", index).unwrap();
+        cluster.call("UpdateTable", create_index_request("even", "index", ("data", kind))).unwrap();
         cluster.advance(Duration::from_secs(1));
         send("first").unwrap();
         assert_eq!(send("second").unwrap_err().kind, refusal);
@@ -591,14 +582,7 @@ fn condition_check_holds_its_item_until_the_commit() {
 
 #[test]
 fn change_of_a_table_before_the_commit_repeats_or_fails_the_attempt() {
-    let index = json!({
-        "AttributeDefinitions": [{"AttributeName": "balance", "AttributeType": "N"}],
-        "GlobalSecondaryIndexUpdates": [{"Create": {
-            "IndexName": "index",
-            "KeySchema": [{"AttributeName": "balance", "KeyType": "HASH"}],
-            "Projection": {"ProjectionType": "ALL"},
-        }}],
-    });
+    let index = create_index_request("odd", "index", ("balance", "N"));
     for (operation, change, record_writes, moved) in [
         ("UpdateTable", json!({"DeletionProtectionEnabled": true}), 3, 1),
         ("UpdateTable", index, 5, 1),
@@ -637,8 +621,7 @@ fn recovery_ends_a_committed_record_whatever_became_of_its_items() {
             cluster.state().put(Address::new(table, "1".into(), "".into()).unwrap(), "corrupt");
         },
         |cluster| {
-            cluster
-                .set_hook(|request| (request.kind == RequestKind::Write).then_some(Fault::Fail(FailureCode::DiskFull)));
+            cluster.fail_all(RequestKind::Write, Fault::Fail(FailureCode::DiskFull));
             assert_eq!(cluster.recover().unwrap_err().kind, ErrorKind::InsufficientStorage);
             assert_eq!(cluster.balances(), [-1, 1]);
             cluster.set_hook(|_| None);
