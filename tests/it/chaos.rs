@@ -20,9 +20,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use quorate_client::Client;
 use tokio::runtime::Runtime;
-use tokio::task::JoinSet;
 
 use crate::support::fault_proxy::ProxyPeer;
 use crate::support::process::Signal;
@@ -48,39 +48,73 @@ const PARTITION_DURATION: Duration = Duration::from_secs(20);
 /// The duration of a long network partition.
 const LONG_PARTITION_DURATION: Duration = Duration::from_secs(60);
 
-/// The availability that a test expects during a fault.
+/// A fault and its duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ExpectedService {
-    Available,
-    /// Every node is down for a while.
-    Interrupted,
+enum Fault {
+    Kill(Duration),
+    Pause(Duration),
+    /// A network partition between west and east, which separates both nodes and clients.
+    Cut(Duration),
+    /// The loss of all packets from east nodes to west nodes. Clients still reach all nodes.
+    OneWayCut(Duration),
+    /// A crash and restart of all nodes. It is the only fault that may interrupt the service.
+    RestartAll,
 }
 
-/// Starts a cluster whose `purge_after` is shorter than the faults, but covers the retries of one request.
-fn start_cluster() -> ProxiedCluster {
-    ProxiedCluster::start_with(|cluster| cluster.set_purge_after("2s"))
+/// Injects a fault, and returns when it has ended.
+fn inject(cluster: &mut ProxiedCluster, fault: Fault) {
+    let [mut west, mut east] = [&WEST[..], &EAST[..]].map(ProxiedCluster::peers);
+    match fault {
+        Fault::Kill(time) => {
+            cluster.nodes[1].kill();
+            thread::sleep(time);
+            cluster.start_node(1);
+        }
+        Fault::Pause(time) => {
+            cluster.nodes[2].signal(Signal::STOP);
+            thread::sleep(time);
+            cluster.nodes[2].signal(Signal::CONT);
+        }
+        Fault::Cut(time) => {
+            west.push(ProxyPeer::Clients(SIDES[0]));
+            east.push(ProxyPeer::Clients(SIDES[1]));
+            cluster.proxy.cut(&west, &east);
+            thread::sleep(time);
+        }
+        Fault::OneWayCut(time) => {
+            cluster.proxy.cut_one_way(&east, &west);
+            thread::sleep(time);
+        }
+        Fault::RestartAll => {
+            cluster.crash_all();
+            (0..NAMES.len()).for_each(|node| cluster.start_node(node));
+        }
+    }
+    cluster.proxy.heal();
 }
 
-/// Injects a fault under load and checks the guarantees listed in the module comment. `fault` returns when the fault
-/// has ended.
-fn run_fault(
-    cluster: &mut ProxiedCluster,
-    strict: &Arc<StrictWorkload>,
-    name: &str,
-    service: ExpectedService,
-    fault: impl FnOnce(&mut ProxiedCluster),
-) {
+/// Runs the faults in turn on a cluster whose `purge_after` is shorter than they are, but covers the retries of one
+/// request.
+fn run_faults(faults: &[Fault]) {
+    let mut cluster = ProxiedCluster::start_with(|cluster| cluster.set_purge_after("2s"));
+    let strict = StrictWorkload::new();
+    for fault in faults {
+        run_fault(&mut cluster, &strict, *fault);
+    }
+}
+
+/// Injects a fault under load and checks the guarantees listed in the module comment.
+fn run_fault(cluster: &mut ProxiedCluster, strict: &Arc<StrictWorkload>, fault: Fault) {
+    let name = format!("{fault:?}");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("failed to create the Tokio runtime");
-    let workload = Workload::start(cluster, &runtime, name, strict);
+    let workload = Workload::start(cluster, &runtime, &name, strict);
     let started = Instant::now();
-    fault(cluster);
+    inject(cluster, fault);
     let healed = Instant::now();
     workload.wait_for_progress();
     let history = workload.stop(&runtime);
-    for (node, name) in NAMES.iter().enumerate() {
-        assert!(cluster.nodes[node].is_running(), "{name} exited:\n{}", cluster.nodes[node].log());
-    }
+    cluster.assert_running(&[0, 1, 2, 3, 4]);
     eprintln!("{name}: the fault lasted {:.1?}", healed - started);
     wait_for_convergence(cluster, &runtime, healed);
     let client = cluster.client(&runtime, SIDES[0], &[0, 1, 2, 3, 4]);
@@ -91,11 +125,7 @@ fn run_fault(
     let since = |attempt: &&WriteAttempt| attempt.started >= started;
     let is_available = check_availability(&history.attempts.iter().filter(since));
     eprintln!("  {} carts could not be read", history.failed_cart_reads);
-    assert!(
-        service == ExpectedService::Interrupted || is_available.is_ok(),
-        "{name}: {is_available:?}\n{}",
-        cluster.proxy.report()
-    );
+    assert!(fault == Fault::RestartAll || is_available.is_ok(), "{name}: {is_available:?}\n{}", cluster.proxy.report());
 }
 
 /// Waits until all replicas are equal and no hints remain. The timeout starts at `healed`, the end of the fault.
@@ -105,23 +135,12 @@ fn wait_for_convergence(cluster: &ProxiedCluster, runtime: &Runtime, healed: Ins
         // Check again, because the first check can miss a hint that was in transit between two nodes.
         let result = result.and_then(|items| check_no_hints(cluster).map(|()| items));
         let after = healed.elapsed();
-        match result {
-            Ok(items) => {
-                assert!(
-                    after <= CONVERGENCE_TIMEOUT,
-                    "converged after {after:?}; the limit is {CONVERGENCE_TIMEOUT:?}"
-                );
-                return eprintln!("  {items} items converged with no hints left, {after:.1?} after the fault");
-            }
-            Err(reason) => {
-                assert!(
-                    after <= CONVERGENCE_TIMEOUT,
-                    "not converged after {after:?}:\n{reason}\n{}",
-                    cluster.proxy.report()
-                );
-                thread::sleep(POLL_INTERVAL);
-            }
+        let state = result.as_ref().map_or_else(String::as_str, |_| "converged too late");
+        assert!(after <= CONVERGENCE_TIMEOUT, "{after:?} after the fault: {state}\n{}", cluster.proxy.report());
+        if let Ok(items) = result {
+            return eprintln!("  {items} items converged with no hints left, {after:.1?} after the fault");
         }
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -162,27 +181,18 @@ fn assert_no_lost_or_phantom_writes(
 }
 
 async fn find_mismatches(client: &Client, history: &WriteHistory) -> Vec<String> {
-    let mut mismatches = Vec::new();
-    let items: Vec<_> = history.attempted_items.iter().collect();
-    // Read concurrently. Each read occupies a node for less than a millisecond.
-    for some in items.chunks(64) {
-        let mut tasks = JoinSet::new();
-        for (key, value) in some {
-            let (client, key, value) = (client.clone(), (*key).clone(), (*value).clone());
-            let acknowledged = history.acked_items.contains_key(&key);
-            tasks.spawn(async move {
-                let values = read(&client, TABLE, &key).await;
-                let right = match values.as_slice() {
-                    [] => !acknowledged,
-                    [found] => *found == value.as_bytes(),
-                    _ => false,
-                };
-                (!right).then(|| format!("{key}: acknowledged {acknowledged}, found {values:?}"))
-            });
-        }
-        mismatches.extend(tasks.join_all().await.into_iter().flatten());
-    }
-    mismatches
+    let check = async |(key, value): (&String, &String)| {
+        let acknowledged = history.acked_items.contains_key(key);
+        let values = read(client, TABLE, key).await;
+        let is_right = match values.as_slice() {
+            [] => !acknowledged,
+            [found] => *found == value.as_bytes(),
+            _ => false,
+        };
+        (!is_right).then(|| format!("{key}: acknowledged {acknowledged}, found {values:?}"))
+    };
+    let results: Vec<_> = stream::iter(&history.attempted_items).map(check).buffer_unordered(64).collect().await;
+    results.into_iter().flatten().collect()
 }
 
 /// Returns an item's values from a strict read, which is retried up to eight times.
@@ -223,83 +233,26 @@ fn check_availability<'a>(attempts: &(impl Iterator<Item = &'a WriteAttempt> + C
     if is_available { Ok(()) } else { Err(format!("availability must be above {AVAILABILITY} %:\n{text}")) }
 }
 
-/// Sleeps for the duration of a fault.
-fn hold_fault(time: Duration) {
-    thread::sleep(time);
-}
-
-fn kill_one(cluster: &mut ProxiedCluster, time: Duration) {
-    cluster.nodes[1].kill();
-    hold_fault(time);
-    cluster.start_node(1);
-}
-
-fn stop_one(cluster: &mut ProxiedCluster, time: Duration) {
-    cluster.nodes[2].signal(Signal::STOP);
-    hold_fault(time);
-    cluster.nodes[2].signal(Signal::CONT);
-}
-
-/// Partitions the network between west and east for `time`, separating both nodes and clients.
-fn cut_two_ways(cluster: &ProxiedCluster, time: Duration) {
-    let mut west = ProxiedCluster::peers(&WEST);
-    let mut east = ProxiedCluster::peers(&EAST);
-    west.push(ProxyPeer::Clients(SIDES[0]));
-    east.push(ProxyPeer::Clients(SIDES[1]));
-    cluster.proxy.cut(&west, &east);
-    hold_fault(time);
-    cluster.proxy.heal();
-}
-
-/// Drops the packets from east nodes to west nodes for `time`. Clients still reach all nodes.
-fn cut_one_way(cluster: &ProxiedCluster, time: Duration) {
-    cluster.proxy.cut_one_way(&ProxiedCluster::peers(&EAST), &ProxiedCluster::peers(&WEST));
-    hold_fault(time);
-    cluster.proxy.heal();
-}
-
-fn restart_all(cluster: &mut ProxiedCluster) {
-    cluster.crash_all();
-    (0..NAMES.len()).for_each(|node| cluster.start_node(node));
-}
-
 #[test]
 #[ignore = "system"]
 fn cluster_converges_after_crash_pause_and_full_restart() {
-    let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
-    run_fault(&mut cluster, &strict, "kill", ExpectedService::Available, |cluster| kill_one(cluster, SHORT_FAULT));
-    run_fault(&mut cluster, &strict, "stop", ExpectedService::Available, |cluster| stop_one(cluster, STOP_DURATION));
-    run_fault(&mut cluster, &strict, "restart", ExpectedService::Interrupted, restart_all);
+    run_faults(&[Fault::Kill(SHORT_FAULT), Fault::Pause(STOP_DURATION), Fault::RestartAll]);
 }
 
 #[test]
 #[ignore = "system"]
 fn network_partition_keeps_both_sides_available_and_converges() {
-    let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
-    run_fault(&mut cluster, &strict, "short cut", ExpectedService::Available, |cluster| {
-        cut_two_ways(cluster, SHORT_FAULT);
-    });
-    run_fault(&mut cluster, &strict, "cut", ExpectedService::Available, |cluster| {
-        cut_two_ways(cluster, PARTITION_DURATION);
-    });
+    run_faults(&[Fault::Cut(SHORT_FAULT), Fault::Cut(PARTITION_DURATION)]);
 }
 
 #[test]
 #[ignore = "soak"]
 fn long_partition_keeps_both_sides_available_and_converges() {
-    run_fault(&mut start_cluster(), &StrictWorkload::new(), "long cut", ExpectedService::Available, |cluster| {
-        cut_two_ways(cluster, LONG_PARTITION_DURATION);
-    });
+    run_faults(&[Fault::Cut(LONG_PARTITION_DURATION)]);
 }
 
 #[test]
 #[ignore = "soak"]
 fn network_partition_in_one_direction_keeps_availability_and_converges() {
-    let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
-    run_fault(&mut cluster, &strict, "short one-way cut", ExpectedService::Available, |cluster| {
-        cut_one_way(cluster, SHORT_FAULT);
-    });
-    run_fault(&mut cluster, &strict, "one-way cut", ExpectedService::Available, |cluster| {
-        cut_one_way(cluster, LONG_PARTITION_DURATION);
-    });
+    run_faults(&[Fault::OneWayCut(SHORT_FAULT), Fault::OneWayCut(LONG_PARTITION_DURATION)]);
 }

@@ -8,14 +8,14 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt as _, stream};
 use quorate_client::Client;
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
-use tokio::task::JoinSet;
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::command::CommandOutput;
@@ -99,74 +99,22 @@ pub(crate) fn wait_for_rebalance(cluster: &TestCluster, nodes: &[usize]) {
 }
 
 /// Runs `work` for every key, with up to [`CONCURRENCY`] calls in flight.
-pub(crate) fn for_each_key(runtime: &Runtime, keys: &[String], work: impl AsyncFn(&str) + Clone + 'static) {
-    let local = tokio::task::LocalSet::new();
-    let next = std::rc::Rc::new(std::cell::Cell::new(0_usize));
-    let keys: std::rc::Rc<[String]> = keys.into();
-    for _ in 0..CONCURRENCY {
-        let (work, next, keys) = (work.clone(), next.clone(), keys.clone());
-        local.spawn_local(async move {
-            while let Some(key) = keys.get(next.replace(next.get() + 1)) {
-                work(key).await;
-            }
-        });
-    }
-    runtime.block_on(local);
+pub(crate) fn for_each_key(runtime: &Runtime, keys: &[String], work: impl AsyncFn(&str)) {
+    runtime.block_on(async move { stream::iter(keys).for_each_concurrent(CONCURRENCY, |key| work(key)).await });
 }
 
-/// Background tasks that write new keys until stopped, and record acknowledged and failed writes.
-pub(crate) struct Writers {
-    stop: Arc<AtomicBool>,
-    acked: Arc<Mutex<Vec<String>>>,
-    failed: Arc<Mutex<Vec<String>>>,
-    count: Arc<AtomicUsize>,
-    tasks: JoinSet<()>,
-}
-
-impl Writers {
-    pub(crate) fn start(client: &Client, runtime: &Runtime) -> Self {
-        let mut writers = Self {
-            stop: Arc::default(),
-            acked: Arc::default(),
-            failed: Arc::default(),
-            count: Arc::default(),
-            tasks: JoinSet::new(),
-        };
-        for writer in 0..4 {
-            let (client, stop, count) = (client.clone(), writers.stop.clone(), writers.count.clone());
-            let (done, failed) = (writers.acked.clone(), writers.failed.clone());
-            let run = async move {
-                let mut ticker = tokio::time::interval(Duration::from_millis(10));
-                while !stop.load(Ordering::Relaxed) {
-                    ticker.tick().await;
-                    let key = format!("live {writer} {}", count.fetch_add(1, Ordering::Relaxed));
-                    let put = client.put(address(TABLE, &key), value(&key)).w(2);
-                    match put.send().await {
-                        Ok(_) => done.lock().expect("not poisoned").push(key),
-                        Err(error) => failed.lock().expect("not poisoned").push(format!("{key}: {error}")),
-                    }
-                }
-            };
-            writers.tasks.spawn_on(run, runtime.handle());
-        }
-        writers
+/// Writes a new key every 10 ms until `stop` is set, and returns those keys. Panics if a write fails.
+async fn write_until(stop: Arc<AtomicBool>, client: Client, writer: usize) -> Vec<String> {
+    let mut ticker = tokio::time::interval(Duration::from_millis(10));
+    let mut keys = Vec::new();
+    while !stop.load(Ordering::Relaxed) {
+        ticker.tick().await;
+        let key = format!("live {writer} {}", keys.len());
+        let written = client.put(address(TABLE, &key), value(&key)).w(2).send().await;
+        written.unwrap_or_else(|error| panic!("failed to write {key}: {error}"));
+        keys.push(key);
     }
-
-    /// Stops the writers and returns the acknowledged keys. Panics if any write failed.
-    pub(crate) fn stop(self, runtime: &Runtime) -> Vec<String> {
-        self.stop.store(true, Ordering::Relaxed);
-        runtime.block_on(self.tasks.join_all());
-        let failed = std::mem::take(&mut *self.failed.lock().expect("not poisoned"));
-        let done = std::mem::take(&mut *self.acked.lock().expect("not poisoned"));
-        assert!(
-            failed.is_empty(),
-            "{} of {} writes failed: {:#?}",
-            failed.len(),
-            done.len(),
-            &failed[..failed.len().min(5)]
-        );
-        done
-    }
+    keys
 }
 
 /// Returns the total size of the RocksDB table files in a data directory, in bytes.
@@ -195,11 +143,11 @@ fn grow_and_shrink(items: usize) {
     let runtime = runtime.expect("create a runtime");
     let client = cluster.client(&runtime);
     let mut keys: Vec<String> = (0..items).map(|at| format!("item {at}")).collect();
-    let writing = client.clone();
-    for_each_key(&runtime, &keys, async move |key: &str| {
-        writing.put(address(TABLE, key), value(key)).send().await.expect("the write succeeds");
+    for_each_key(&runtime, &keys, async |key: &str| {
+        client.put(address(TABLE, key), value(key)).send().await.expect("the write succeeds");
     });
-    let writers = Writers::start(&client, &runtime);
+    let stop = Arc::new(AtomicBool::new(false));
+    let writers = [0, 1, 2, 3].map(|writer| runtime.spawn(write_until(stop.clone(), client.clone(), writer)));
 
     // The four changes kill a sending node, the new node, and then two nodes that stay during a removal. Every node
     // takes part in some moves of a change, but with five nodes not in all of them.
@@ -226,15 +174,15 @@ fn grow_and_shrink(items: usize) {
     let empty = table_bytes(&cluster.path("n4"));
     assert!(empty * 10 < full, "n4 has left, but still stores {empty} of {full} bytes");
 
-    keys.extend(writers.stop(&runtime));
+    stop.store(true, Ordering::Relaxed);
+    keys.extend(writers.into_iter().flat_map(|writer| runtime.block_on(writer).expect("a write has failed")));
     eprintln!("  {} items, {} written during the changes", keys.len(), keys.len() - items);
-    let wrong = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
-    let found = wrong.clone();
-    for_each_key(&runtime, &keys, async move |key: &str| {
+    let wrong = std::cell::RefCell::new(Vec::new());
+    for_each_key(&runtime, &keys, async |key: &str| {
         let read = client.get(address(TABLE, key)).strict().timeout(Duration::from_secs(10)).send().await;
         let values: Result<Vec<_>, _> = read.map(|read| read.values.into_iter().map(|value| value.bytes).collect());
         if !matches!(&values, Ok(values) if values.len() == 1 && *values[0] == *value(key)) {
-            found.borrow_mut().push(format!("{key}: {values:?}").chars().take(200).collect::<String>());
+            wrong.borrow_mut().push(format!("{key}: {values:?}").chars().take(200).collect::<String>());
         }
     });
     let wrong = wrong.borrow();

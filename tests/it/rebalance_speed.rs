@@ -104,9 +104,9 @@ fn measure_transfer_rate_and_request_latency() {
     cluster.wait_ready(&[0, 1, 2]);
     let runtime = runtime();
     let client = cluster.client(&runtime);
-    let (keys, writing): (Vec<String>, _) = ((0..ITEMS).map(|at| format!("item {at}")).collect(), client.clone());
-    for_each_key(&runtime, &keys, async move |key: &str| {
-        writing.put(address(TABLE, key), noise(key)).sibling().send().await.expect("the write succeeds");
+    let keys: Vec<_> = (0..ITEMS).map(|at| format!("item {at}")).collect();
+    for_each_key(&runtime, &keys, async |key: &str| {
+        client.put(address(TABLE, key), noise(key)).sibling().send().await.expect("the write succeeds");
     });
 
     cluster.kill_and_wipe(2);
@@ -140,9 +140,8 @@ fn measure_transfer_rate_and_request_latency() {
 
     let numbers: Vec<_> = (0..FULL_LOAD_REQUESTS).map(|number| number.to_string()).collect();
     let started = Instant::now();
-    let sender = client.clone();
-    for_each_key(&runtime, &numbers, async move |number: &str| {
-        assert!(send_request(&sender, number.parse().expect("it is a number")).await);
+    for_each_key(&runtime, &numbers, async |number: &str| {
+        assert!(send_request(&client, number.parse().expect("it is a number")).await);
     });
     let interval = 3 * started.elapsed() / FULL_LOAD_REQUESTS;
     runtime.spawn(send_requests(client, interval, times.clone()));

@@ -100,10 +100,10 @@ fn listing_continues_after_an_empty_page() {
     let (cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
     let client = cluster.client(&runtime);
     let values = client.values("default".into(), "k".into()).expect("the key is valid");
-    let (removed, writer): (Vec<String>, _) = ((0..5_000).map(|at| at.to_string()).collect(), values.clone());
-    for_each_key(&runtime, &removed, async move |value: &str| {
-        writer.add(value.to_owned()).send().await.expect("the request failed");
-        writer.remove(value.to_owned()).send().await.expect("the request failed");
+    let removed: Vec<_> = (0..5_000).map(|at| at.to_string()).collect();
+    for_each_key(&runtime, &removed, async |value: &str| {
+        values.add(value.to_owned()).send().await.expect("the request failed");
+        values.remove(value.to_owned()).send().await.expect("the request failed");
     });
     runtime.block_on(values.add("last").send()).expect("the request failed");
 
