@@ -22,11 +22,11 @@ use crate::access_web::{http_client, s3_client};
 use crate::formats::call;
 use crate::rebalance::change;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, random_bytes};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::{CommandOutput, shell};
-use crate::support::process::PROGRAM;
-use crate::support::raw_frames::{RawConnection, failure_of, frame, hello_for, put_request};
-use crate::support::workload::address;
+use crate::support::raw_frames::put_request;
+use crate::support::{
+    ClusterOptions, CommandOutput, PROGRAM, RawConnection, TestCluster, address, failure_of, frame, hello_for, runtime,
+    shell,
+};
 use crate::{DEADLINE, poll, wait_for};
 
 pub(crate) const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };

@@ -8,10 +8,8 @@ use serde_json::{Value as Json, json};
 
 use crate::access::ONE_NODE;
 use crate::poll;
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::{CommandOutput, shell};
-use crate::support::http::{HttpClient, HttpResponse};
 use crate::support::s3::S3Client;
+use crate::support::{ClusterOptions, CommandOutput, HttpClient, HttpResponse, TestCluster, shell};
 
 /// The routes that need no grant.
 const OPEN_ROUTES: [&str; 5] = ["/healthz", "/readyz", "/metrics", "/v1/cluster/status", "/v1/openapi.json"];

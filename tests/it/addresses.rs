@@ -11,10 +11,9 @@ use quorate_protocol::types::Strictness;
 use tokio::runtime::Runtime;
 
 use crate::readiness::wait_for_readyz;
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
-use crate::support::command::{CommandOutput, shell, shell_with_timeout};
-use crate::support::process::Signal;
-use crate::support::workload::address;
+use crate::support::{
+    ClusterOptions, CommandOutput, Signal, TestCluster, address, path_string, runtime, shell, shell_with_timeout,
+};
 use crate::{DEADLINE, poll, wait_for};
 
 /// The environment variable that is set inside the namespaces.

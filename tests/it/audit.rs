@@ -13,7 +13,7 @@ use serde_json::Value as Json;
 
 use crate::access_web::{s3_client, start_cluster};
 use crate::rebalance::change;
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::{ClusterOptions, TestCluster, runtime};
 use crate::{DEADLINE, poll, wait_for};
 
 const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };

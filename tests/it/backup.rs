@@ -9,10 +9,9 @@ use quorate_protocol::types::{Address, Expiry, Strictness, TableName, WriteId};
 use quorate_protocol::wire::{Body as _, Kind, WriteMode};
 
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
-use crate::support::cluster::runtime;
-use crate::support::raw_frames::{RawConnection, frame};
 use crate::support::s3::S3Client;
 use crate::support::s3_proxy::S3Request;
+use crate::support::{RawConnection, frame, runtime};
 use crate::wait_for;
 
 #[test]

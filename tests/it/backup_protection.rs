@@ -11,9 +11,8 @@ use crate::backup_schedule::advance_to_day;
 use crate::backup_status::{CORRUPT, record_with};
 use crate::clock_skew::clock_shim;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
-use crate::support::command::shell;
-use crate::support::process::Process;
 use crate::support::s3_proxy::S3Request;
+use crate::support::{Process, shell};
 use crate::wait_for;
 
 #[test]

@@ -11,9 +11,7 @@ use quorate_client::{Client, ClientOptions, ColumnFamily};
 
 use crate::rebalance::{change, progress};
 use crate::support::backup::{Site, assert_same, files_below};
-use crate::support::cluster::runtime;
-use crate::support::command::shell;
-use crate::support::workload::address;
+use crate::support::{address, runtime, shell};
 use crate::{DEADLINE, poll_slowly, wait_for};
 
 /// The number of packages to store, evenly spread over the index. Each becomes five items.

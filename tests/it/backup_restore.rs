@@ -14,10 +14,8 @@ use serde_json::json;
 
 use crate::clock_skew::{clock_shim, set_clock};
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::CliCommand;
-use crate::support::process::Signal;
 use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
+use crate::support::{CliCommand, ClusterOptions, Signal, TestCluster, runtime};
 use crate::{DEADLINE, wait_for};
 
 #[test]

@@ -6,7 +6,7 @@ use quorate_client::{Client, ClientError, ClientOptions};
 use quorate_protocol::wire::{BackupQuality, FailureCode};
 
 use crate::access::ONE_NODE;
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::{ClusterOptions, TestCluster, runtime};
 use crate::{poll, wait_for};
 
 const SNAPSHOT: BackupQuality = BackupQuality { is_snapshot: true, is_incomplete: false, is_corrupt: false };

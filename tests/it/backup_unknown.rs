@@ -10,8 +10,7 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use crate::DEADLINE;
 use crate::support::backup::{Repository, Site, assert_counts};
-use crate::support::cluster::runtime;
-use crate::support::raw_frames::{RawConnection, frame};
+use crate::support::{RawConnection, frame, runtime};
 
 /// Returns items that a newer version might write: one in a new table, and a version of an object.
 fn unknown_items() -> [Address; 2] {

@@ -22,9 +22,8 @@ use crate::chunk_files::chunk_files;
 use crate::clock_skew::set_clock;
 use crate::corruption::open_database;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::shell;
 use crate::support::objects::parse_path;
+use crate::support::{ClusterOptions, TestCluster, runtime, shell};
 use crate::{wait_for, wait_for_slowly};
 
 /// A client of one bucket.

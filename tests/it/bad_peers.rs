@@ -16,10 +16,8 @@ use quorate_protocol::wire::{
 
 use crate::assert_contains;
 use crate::findings::{REJECTED_PEER, wait_for_agreement};
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, make_certificates, runtime};
-use crate::support::http::item_path;
-use crate::support::raw_frames::{RawConnection, frame, hello_for};
-use crate::support::workload::address;
+use crate::support::cluster::{NAMES, make_certificates};
+use crate::support::{ClusterOptions, RawConnection, TestCluster, address, frame, hello_for, item_path, runtime};
 
 const HOUR: Duration = Duration::from_secs(3600);
 

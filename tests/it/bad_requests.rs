@@ -4,8 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::{HttpClient, item_path};
+use crate::support::{ClusterOptions, HttpClient, TestCluster, item_path};
 
 /// Starts a cluster and writes one item. Returns the cluster, a client of the first node and the item's context.
 fn cluster_with_an_item() -> (TestCluster, HttpClient, String) {

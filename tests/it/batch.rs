@@ -2,8 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::{HttpClient, HttpResponse};
+use crate::support::{ClusterOptions, HttpClient, HttpResponse, TestCluster};
 
 fn batch(http: &HttpClient, operations: &Value) -> HttpResponse {
     http.request("POST", "/v1/batch", &[], operations.to_string().as_bytes())

@@ -7,9 +7,7 @@ use std::time::Duration;
 use quorate_bench::report::{ALL_OPERATIONS, Report, RunReport};
 use serde_json::Value as Json;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
-use crate::support::command::{CliCommand, CommandOutput};
-use crate::support::process::{Process, Signal};
+use crate::support::{CliCommand, ClusterOptions, CommandOutput, Process, Signal, TestCluster, path_string};
 use crate::wait_for;
 
 /// The timeout of one command, long enough for the slowest one on two shared cores.

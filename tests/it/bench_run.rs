@@ -9,9 +9,7 @@ use quorate_bench::report::{LatencyDistribution, Report, RunReport};
 use quorate_client::Client;
 use quorate_protocol::types::Address;
 
-use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, path_string, runtime};
-use crate::support::command::CliCommand;
-use crate::support::process::{Process, Signal};
+use crate::support::{CliCommand, ClusterOptions, Process, Signal, TOKEN, TestCluster, path_string, runtime};
 use crate::wait_for;
 
 /// The time for which [`stall`] pauses all nodes.

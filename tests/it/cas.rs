@@ -3,10 +3,8 @@
 use quorate_protocol::ring::TableSettings;
 use serde_json::json;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
-use crate::support::command::CommandOutput;
 use crate::support::s3::S3Client;
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, CommandOutput, TestCluster, address, path_string, runtime};
 use crate::{poll, wait_for};
 
 const ITEM: &str = "/v1/kv/t.cas/k";

@@ -22,11 +22,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::rebalance::{change, wait_for_rebalance};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::fault_proxy::ProxyPeer::{Clients, Node};
-use crate::support::process::Signal;
-use crate::support::proxied_cluster::ProxiedCluster;
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, ProxiedCluster, Signal, TestCluster, address, runtime};
 use crate::{DEADLINE, wait_for_within};
 
 const TABLE: &str = "chaos.cas";

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use quorate_client::{Client, ClientOptions};
 use serde_json::Value as Json;
 
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string, runtime};
-use crate::support::command::{CliCommand, CommandOutput};
+use crate::support::cluster::NAMES;
 use crate::support::flood::Flood;
-use crate::support::process::{Process, Signal};
-use crate::support::workload::address;
+use crate::support::{
+    CliCommand, ClusterOptions, CommandOutput, Process, Signal, TestCluster, address, path_string, runtime,
+};
 use crate::wait_for;
 
 /// The lifetime of the certificates that expire during the renewal test.

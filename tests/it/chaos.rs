@@ -24,12 +24,10 @@ use futures_util::{StreamExt as _, stream};
 use quorate_client::Client;
 use tokio::runtime::Runtime;
 
-use crate::support::fault_proxy::ProxyPeer;
-use crate::support::process::Signal;
-use crate::support::proxied_cluster::{NAMES, ProxiedCluster};
+use crate::support::proxied_cluster::NAMES;
 use crate::support::replica_audit::audit;
-use crate::support::strict_workload::StrictWorkload;
-use crate::support::workload::{CARTS, EAST, SIDES, TABLE, WEST, Workload, WriteAttempt, WriteHistory, address, union};
+use crate::support::workload::{CARTS, EAST, SIDES, TABLE, WEST, Workload, WriteAttempt, WriteHistory, union};
+use crate::support::{ProxiedCluster, ProxyPeer, Signal, StrictWorkload, address};
 
 /// The time after a fault within which all replicas must converge and all hints must be delivered.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);

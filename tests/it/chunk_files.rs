@@ -14,11 +14,9 @@ use crate::findings::{FAILING_CHUNK_DIR, FULL_CHUNK_DIR, wait_for_agreement};
 use crate::full_disk::SmallDisk;
 use crate::objects::MIB;
 use crate::support::backup::{files_below, random_bytes};
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, runtime};
-use crate::support::command::shell;
-use crate::support::http::item_path;
+use crate::support::cluster::NAMES;
 use crate::support::objects::{split_content, upload};
-use crate::support::process::{Process, Signal};
+use crate::support::{ClusterOptions, Process, Signal, TestCluster, item_path, runtime, shell};
 use crate::{wait_for, wait_for_slowly};
 
 const THREE_NODES: ClusterOptions = ClusterOptions { partitions: 4, ..ClusterOptions::DURABLE };

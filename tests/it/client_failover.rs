@@ -5,10 +5,7 @@ use std::fs;
 use quorate_client::{Client, ClientOptions};
 use tokio::runtime::Runtime;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::shell;
-use crate::support::process::PROGRAM;
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, PROGRAM, TestCluster, address, runtime, shell};
 use crate::wait_for;
 
 fn put(runtime: &Runtime, client: &Client) -> Result<(), String> {

@@ -3,9 +3,8 @@
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
-use crate::support::http::item_path;
 use crate::support::s3::S3Client;
+use crate::support::{ClusterOptions, TestCluster, item_path, path_string};
 use crate::wait_for;
 
 const TABLE: &str = "latest";

@@ -4,8 +4,8 @@ use std::process::Command;
 use std::{fs, thread};
 
 use crate::rejoin::{create_on, restart_empty};
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
-use crate::support::command::CliCommand;
+use crate::support::cluster::NAMES;
+use crate::support::{CliCommand, ClusterOptions, TestCluster};
 use crate::wait_for;
 
 /// The first file that n1 opens when it joins, if it has to rewrite its `FORMAT` file or the copy.

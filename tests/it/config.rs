@@ -3,9 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
-use crate::support::command::{CliCommand, shell};
-use crate::support::process::PROGRAM;
+use crate::support::{CliCommand, ClusterOptions, PROGRAM, TestCluster, path_string, shell};
 
 #[test]
 fn config_reference_matches_the_installed_example() {

@@ -9,12 +9,11 @@ use serde_json::json;
 use crate::access::ONE_NODE;
 use crate::access_web::{access, add_token, http_client, s3_client, start_cluster, start_cluster_with, tls_address};
 use crate::dev_command::DevProcess;
-use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster};
-use crate::support::command::{shell, shell_with_timeout};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::http::{HttpClient, HttpResponse, item_path};
 use crate::support::objects::parse_path;
-use crate::support::process::{PROGRAM, Signal};
+use crate::support::{
+    ClusterOptions, HttpClient, HttpResponse, PROGRAM, Signal, TOKEN, TestCluster, item_path, shell, shell_with_timeout,
+};
 use crate::{poll, wait_for};
 
 const HOSTILE: &str = "\"><img src=//example.org/x onerror=alert(1)></pre>\u{202e}\u{1b}[2J";

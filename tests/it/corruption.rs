@@ -13,9 +13,7 @@ use rocksdb::{ColumnFamilyDescriptor, DB, IteratorMode, Options};
 use crate::findings::{CORRUPT_DATABASE, wait_for_agreement};
 use crate::rebalance::{REBALANCE_TIMEOUT, change, wait_until_done};
 use crate::resource_faults::{load_shim, set_rule};
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::{HttpClient, item_path};
-use crate::support::process::Signal;
+use crate::support::{ClusterOptions, HttpClient, Signal, TestCluster, item_path};
 use crate::watch::Watcher;
 use crate::{assert_contains, poll, poll_slowly, wait_for, wait_for_slowly, wait_for_within};
 

@@ -11,9 +11,8 @@ use quorate_transport::settings::IDLE_TIMEOUT;
 use tokio::task::JoinSet;
 
 use crate::support::acknowledged::{Acknowledged, TABLE, assert_all_readable, write};
-use crate::support::cluster::{ClusterOptions, NAMES, TOKEN, TestCluster, runtime};
-use crate::support::http::{HttpClient, item_path};
-use crate::support::process::Signal;
+use crate::support::cluster::NAMES;
+use crate::support::{ClusterOptions, HttpClient, Signal, TOKEN, TestCluster, item_path, runtime};
 use crate::{poll, wait_for};
 
 #[test]

@@ -8,10 +8,7 @@ use serde_json::{Value as Json, json};
 use crate::clock_skew::set_clock;
 use crate::corruption::open_database;
 use crate::disk_restore::copy;
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::HttpResponse;
-use crate::support::process::Signal;
-use crate::support::proxied_cluster::ProxiedCluster;
+use crate::support::{ClusterOptions, HttpResponse, ProxiedCluster, Signal, TestCluster};
 use crate::{poll, wait_for};
 
 const ITEM: &str = "/v1/kv/default/k";

@@ -9,11 +9,9 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::backup::{Repository, Site};
-use crate::support::command::{CommandOutput, shell, shell_with_timeout};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::http::{HttpClient, item_path};
-use crate::support::process::{PROGRAM, Process, Signal};
 use crate::support::s3::S3Client;
+use crate::support::{CommandOutput, HttpClient, PROGRAM, Process, Signal, item_path, shell, shell_with_timeout};
 use crate::{assert_contains, poll, wait_for};
 
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]

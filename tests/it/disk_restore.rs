@@ -11,9 +11,7 @@ use quorate_storage::{Store, StoreOptions};
 
 use crate::rebalance::{change, cluster_command};
 use crate::support::acknowledged::{Acknowledged, TABLE, assert_all_readable};
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
-use crate::support::http::{HttpClient, item_path};
-use crate::support::process::{Process, Signal};
+use crate::support::{ClusterOptions, HttpClient, Process, Signal, TestCluster, item_path, path_string};
 use crate::{poll, wait_for};
 
 /// Part of the line that a node logs when a peer reports that its disk was rolled back.

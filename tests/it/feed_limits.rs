@@ -11,10 +11,8 @@ use quorate_protocol::wire::{
     LogStatus, decode_control,
 };
 
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, runtime};
-use crate::support::http::item_path;
-use crate::support::raw_frames::{RawConnection, frame};
-use crate::support::workload::address;
+use crate::support::cluster::NAMES;
+use crate::support::{ClusterOptions, RawConnection, TestCluster, address, frame, item_path, runtime};
 use crate::{DEADLINE, wait_for, wait_for_slowly};
 
 fn table(name: &'static str) -> TableName {

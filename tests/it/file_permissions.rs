@@ -8,12 +8,12 @@ use std::path::Path;
 use quorate_protocol::wire::{FailureCode, Kind};
 
 use crate::support::backup::{Repository, Site, files_below};
-use crate::support::cluster::{ClusterOptions, TestCluster, change_mode, path_string, runtime};
-use crate::support::command::{CliCommand, shell};
-use crate::support::http::item_path;
-use crate::support::process::PROGRAM;
+use crate::support::cluster::change_mode;
 use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
-use crate::support::raw_frames::{RawConnection, failure_of, frame};
+use crate::support::{
+    CliCommand, ClusterOptions, PROGRAM, RawConnection, TestCluster, failure_of, frame, item_path, path_string,
+    runtime, shell,
+};
 use crate::wait_for;
 
 fn mode_of(path: &Path) -> u32 {

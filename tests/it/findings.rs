@@ -9,10 +9,8 @@ use serde_json::Value as Json;
 use crate::backup_status::{CORRUPT, INCOMPLETE, record, record_with};
 use crate::clock_skew::set_clock;
 use crate::readiness::wait_for_readyz;
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
-use crate::support::command::shell;
-use crate::support::fault_proxy::ProxyPeer;
-use crate::support::http::HttpClient;
+use crate::support::cluster::NAMES;
+use crate::support::{ClusterOptions, HttpClient, ProxyPeer, TestCluster, shell};
 use crate::{poll_slowly, wait_for_slowly};
 
 const TWO_ZONES: &[FindingKind] = &[FailureTolerance, ZoneFailureNotSurvived, TooFewPartitions, NoBackup];

@@ -9,8 +9,7 @@ use quorate_protocol::ring::{ClusterMetadata, Layout, Member, RingParameters, Ro
 use quorate_protocol::wire::ClusterSpec;
 
 use crate::DEADLINE;
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::CliCommand;
+use crate::support::{CliCommand, ClusterOptions, TestCluster, runtime};
 
 /// The reason that a node of this release is given for the next level.
 pub(crate) const TOO_OLD: &str = "the node is too old for format level 5; upgrade it";

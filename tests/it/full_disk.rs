@@ -15,9 +15,9 @@ use tempfile::TempDir;
 
 use crate::access_web::s3_client;
 use crate::clock_skew::set_clock;
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
-use crate::support::http::item_path;
+use crate::support::cluster::NAMES;
 use crate::support::s3::version_target;
+use crate::support::{ClusterOptions, TestCluster, item_path, path_string};
 use crate::{poll, poll_slowly, wait_for, wait_for_slowly};
 
 /// Size of the disk. A new RocksDB database uses about 30 MiB.

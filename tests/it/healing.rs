@@ -15,11 +15,8 @@ use crate::readiness::wait_for_readyz;
 use crate::rebalance::{change, cluster_command, progress};
 use crate::resource_faults::{load_shim, set_rule};
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, random_bytes};
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::flood::StopOnDrop;
-use crate::support::proxied_cluster::ProxiedCluster;
-use crate::support::strict_workload::StrictWorkload;
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, ProxiedCluster, StrictWorkload, TestCluster, address, path_string, runtime};
 use crate::{DEADLINE, poll_slowly, wait_for, wait_for_slowly};
 
 /// The findings that one death and return go through.

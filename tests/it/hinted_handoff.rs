@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::support::acknowledged::{TABLE, write};
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::{HttpClient, item_path};
+use crate::support::{ClusterOptions, HttpClient, TestCluster, item_path};
 use crate::{poll, wait_for, wait_for_slowly};
 
 /// Returns the value of the metric series `name`, which must include any labels.

@@ -6,8 +6,7 @@ use std::path::Path;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
-use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster};
-use crate::support::command::shell;
+use crate::support::{ClusterOptions, TOKEN, TestCluster, shell};
 
 /// Starts a proxy that closes each connection when `node` replies. Returns its address and the lost status lines.
 fn lose_replies(node: SocketAddr) -> (SocketAddr, Receiver<[u8; 12]>) {

@@ -9,11 +9,8 @@ use std::time::{Duration, Instant};
 use quorate_bench::cluster::PortBlock;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, path_string};
-use crate::support::command::shell;
 use crate::support::flood::Flood;
-use crate::support::http::item_path;
-use crate::support::process::{Process, Signal};
+use crate::support::{ClusterOptions, Process, Signal, TOKEN, TestCluster, item_path, path_string, shell};
 use crate::{wait_for, wait_for_within};
 
 /// The connection limit of the listeners, which would otherwise depend on the machine's memory.

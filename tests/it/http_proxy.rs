@@ -1,8 +1,7 @@
 //! The Python client and the HTTP API behind a real nginx. The test cases are in `nginx.py`.
 
 use crate::access_web::{start_cluster, tls_address};
-use crate::support::cluster::TOKEN;
-use crate::support::command::shell;
+use crate::support::{TOKEN, shell};
 
 #[test]
 #[ignore = "system"]

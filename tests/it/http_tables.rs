@@ -3,8 +3,7 @@
 use serde_json::{Value as Json, json};
 
 use crate::access_web::{access, add_token, http_client};
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::{HttpClient, HttpResponse};
+use crate::support::{ClusterOptions, HttpClient, HttpResponse, TestCluster};
 use crate::wait_for;
 
 /// More cells than one request with a short timeout deletes.

@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use crate::support::command::shell_with_timeout;
-use crate::support::process::PROGRAM;
+use crate::support::{PROGRAM, shell_with_timeout};
 
 /// Timeout of a scenario. It exceeds the script's own deadlines, which print the logs and remove the cgroups.
 const TIMEOUT: Duration = Duration::from_secs(500);

@@ -7,9 +7,7 @@ use std::process::Command;
 
 use serde_json::Value as Json;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
-use crate::support::http::item_path;
-use crate::support::process::{Process, Signal};
+use crate::support::{ClusterOptions, Process, Signal, TestCluster, item_path, path_string};
 use crate::wait_for;
 
 /// Path of Debian's package database.

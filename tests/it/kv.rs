@@ -7,9 +7,7 @@ use quorate_client::{Client, Versions};
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::http::item_path;
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, TestCluster, address, item_path, runtime};
 
 /// A test cluster with access through the command line, HTTP and the Rust client.
 struct Interfaces {

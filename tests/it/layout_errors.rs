@@ -3,8 +3,7 @@
 use std::fs;
 
 use crate::rebalance::{REBALANCE_TIMEOUT, change, cluster_command, progress, wait_until_done};
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::item_path;
+use crate::support::{ClusterOptions, TestCluster, item_path};
 use crate::{wait_for, wait_for_within};
 
 /// Prepares five nodes, and starts a cluster of the first three.

@@ -1,9 +1,6 @@
 //! Tests that a node whose files vanish stops, and starts again with all acknowledged writes.
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::shell;
-use crate::support::http::item_path;
-use crate::support::process::Signal;
+use crate::support::{ClusterOptions, Signal, TestCluster, item_path, shell};
 
 /// A cluster of one node, so that no other replica can hide a loss.
 struct SingleNode {

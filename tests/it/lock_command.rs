@@ -3,10 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::CommandOutput;
-use crate::support::process::{Process, Signal};
 use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
+use crate::support::{ClusterOptions, CommandOutput, Process, Signal, TestCluster};
 use crate::{poll, wait_for};
 
 /// Starts `quorate lock ARGUMENTS -- sh -c SCRIPT`.

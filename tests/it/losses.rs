@@ -6,7 +6,8 @@ use crate::chunk_files::chunk_files;
 use crate::findings::{LOST_CHUNK, wait_for_agreement};
 use crate::rebalance::{change, wait_until_done};
 use crate::support::backup::random_bytes;
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
+use crate::support::cluster::NAMES;
+use crate::support::{ClusterOptions, TestCluster};
 use crate::{poll_slowly, wait_for, wait_for_slowly};
 
 fn wait_for_success(cluster: &TestCluster, line: &str) {

@@ -15,10 +15,9 @@ use serde_json::json;
 
 use crate::access_web::{access, add_token, s3_client};
 use crate::http_fairness::raise_open_files_limit;
-use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::raw_frames::{RawConnection, frame};
 use crate::support::s3::S3Client;
+use crate::support::{ClusterOptions, RawConnection, TestCluster, frame};
 use crate::{DEADLINE, wait_for};
 
 const MIB: usize = 1 << 20;

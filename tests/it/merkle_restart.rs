@@ -1,7 +1,6 @@
 //! Merkle trees are recovered from their checkpoints and the recent-writes logs after a crash.
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::item_path;
+use crate::support::{ClusterOptions, TestCluster, item_path};
 use crate::wait_for;
 
 /// Number of items to write, enough to reach all 64 partitions.

@@ -13,9 +13,8 @@ use serde_json::json;
 use crate::access_web::{s3_client, start_cluster};
 use crate::clock_skew::restart_with_clocks;
 use crate::support::backup::random_bytes;
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::objects::{parse_path, split_content, upload};
-use crate::support::raw_frames::{RawConnection, frame};
+use crate::support::{ClusterOptions, RawConnection, TestCluster, frame, runtime};
 use crate::{poll, wait_for, wait_for_slowly};
 
 pub(crate) const MIB: usize = 1 << 20;

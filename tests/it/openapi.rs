@@ -4,8 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster};
-use crate::support::command::shell;
+use crate::support::{ClusterOptions, TOKEN, TestCluster, shell};
 
 /// Number of random requests per operation, in addition to the boundary cases of each schema.
 const EXAMPLES: &str = "8";

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::rebalance::{REBALANCE_TIMEOUT, change, cluster_command, progress};
 use crate::support::backup::{Repository, Site};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::{ClusterOptions, TestCluster, runtime};
 use crate::{DEADLINE, wait_for_within};
 
 /// One table has more stripes than the clusters have partitions.

@@ -15,11 +15,8 @@ use quorate_protocol::wire::{
 use tokio::runtime::Runtime;
 
 use crate::access_web::{access, http_client};
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::item_path;
-use crate::support::process::Signal;
-use crate::support::raw_frames::{RawConnection, failure_of, frame, put_request};
-use crate::support::workload::address;
+use crate::support::raw_frames::put_request;
+use crate::support::{ClusterOptions, RawConnection, Signal, TestCluster, address, failure_of, frame, item_path};
 use crate::{assert_contains, wait_for};
 
 const MIB: u64 = 1024 * 1024;

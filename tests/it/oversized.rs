@@ -7,8 +7,7 @@ use quorate_protocol::types::Hlc;
 
 use crate::objects::MIB;
 use crate::rebalance::{change, wait_until_done};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, TestCluster, address, runtime};
 use crate::wait_for;
 
 /// The number of values of 8 MiB that each of two owners accepts alone.

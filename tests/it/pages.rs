@@ -6,8 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::dev_command::DevProcess;
-use crate::support::command::shell_with_timeout;
-use crate::support::process::PROGRAM;
+use crate::support::{PROGRAM, shell_with_timeout};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 

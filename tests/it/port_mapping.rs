@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use quorate_client::{Client, ClientOptions, wall_clock_now};
 use quorate_protocol::access::{AccessPolicy, ResourcePattern};
 
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
-use crate::support::workload::address;
+use crate::support::fault_proxy::{FaultProxy, NodePorts};
+use crate::support::{ClusterOptions, ProxyPeer, TestCluster, address, runtime};
 use crate::watch::Watcher;
 
 /// With four nodes of two shards each, the seed has to pass requests both to another shard and to other owners.

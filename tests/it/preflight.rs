@@ -5,8 +5,7 @@ use std::path::Path;
 
 use quorate_bench::cluster::PortBlock;
 
-use crate::support::command::shell;
-use crate::support::process::PROGRAM;
+use crate::support::{PROGRAM, shell};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 

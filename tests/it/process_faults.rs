@@ -10,10 +10,7 @@ use quorate_server::{log_queue, panic_hook};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::shell;
-use crate::support::http::item_path;
-use crate::support::process::{PROGRAM, Process, Signal};
+use crate::support::{ClusterOptions, PROGRAM, Process, Signal, TestCluster, item_path, shell};
 use crate::wait_for;
 
 const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::SMALL };

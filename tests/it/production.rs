@@ -20,9 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::cluster::path_string;
-use crate::support::command::shell_with_timeout;
-use crate::support::process::PROGRAM;
+use crate::support::{PROGRAM, path_string, shell_with_timeout};
 
 /// Maximum number of commands in the installation guide, to keep it short for new users.
 const COMMANDS_MAX: usize = 10;

@@ -18,12 +18,10 @@ use serde_json::Value as Json;
 
 use crate::bench_run::bench_command;
 use crate::dashboards::{dashboard, dashboards, expressions, grafana, panels, read, title};
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
-use crate::support::command::shell;
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::flood::StopOnDrop;
-use crate::support::http::{HttpClient, item_path};
 use crate::support::s3::S3Client;
+use crate::support::{ClusterOptions, HttpClient, TestCluster, item_path, path_string, shell};
 use crate::wait_for;
 
 /// A Prometheus child process that is killed on drop.

@@ -9,8 +9,7 @@ use quorate_bench::cluster::PortBlock;
 use tempfile::TempDir;
 
 use crate::dev_command::DevProcess;
-use crate::support::command::shell_with_timeout;
-use crate::support::process::PROGRAM;
+use crate::support::{PROGRAM, shell_with_timeout};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 

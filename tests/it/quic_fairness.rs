@@ -8,9 +8,9 @@ use quorate_pki::Credentials;
 use quorate_protocol::wire::Kind;
 
 use crate::assert_contains;
-use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::flood::Flood;
-use crate::support::raw_frames::{RawConnection, client_endpoint, frame, initial_packets};
+use crate::support::raw_frames::{client_endpoint, initial_packets};
+use crate::support::{ClusterOptions, RawConnection, TestCluster, frame};
 
 /// Maximum number of connection attempts, which exceeds a port's connection limit.
 const CONNECTION_ATTEMPTS: usize = 2_100;

@@ -7,10 +7,8 @@ use quorate_model::registers::LEASE_RANGE;
 use serde_json::{Value as Json, json};
 
 use crate::support::backup::{Repository, Site, elements};
-use crate::support::cluster::runtime;
-use crate::support::http::{HttpClient, HttpResponse};
 use crate::support::s3::version_target;
-use crate::support::workload::address;
+use crate::support::{HttpClient, HttpResponse, address, runtime};
 use crate::{poll, poll_slowly, wait_for, wait_for_slowly};
 
 const KIB: usize = 1024;

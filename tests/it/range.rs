@@ -5,9 +5,7 @@ use quorate_client::{Client, Cursor};
 use quorate_protocol::types::Address;
 use tokio::runtime::Runtime;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::http::HttpClient;
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, HttpClient, TestCluster, address, runtime};
 
 const COUNT: usize = 250;
 

@@ -4,12 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};
 use std::thread;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::CliCommand;
 use crate::support::fault_proxy::{FaultProxy, NodePorts};
-use crate::support::http::{HttpClient, HttpResponse};
-use crate::support::process::Signal;
-use crate::support::workload::address;
+use crate::support::{CliCommand, ClusterOptions, HttpClient, HttpResponse, Signal, TestCluster, address, runtime};
 use crate::wait_for;
 
 /// Waits until the body of `/readyz` contains `text`.

@@ -17,9 +17,7 @@ use quorate_client::Client;
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::CommandOutput;
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, CommandOutput, TestCluster, address};
 use crate::{SLOW_POLL_INTERVAL, wait_for, wait_for_within};
 
 /// Number of items written before the first cluster change.

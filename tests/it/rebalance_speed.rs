@@ -12,8 +12,7 @@ use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::rebalance::{ITEMS, REBALANCE_TIMEOUT, TABLE, VALUE_BYTES, change, cluster_command, for_each_key};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, TestCluster, address, runtime};
 
 /// Interval between requests, which alternate between reads and writes.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(2);

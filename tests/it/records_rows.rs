@@ -10,10 +10,8 @@ use futures_util::{StreamExt as _, stream};
 use quorate_client::{CellSelection, Client, ColumnFamily};
 use quorate_protocol::types::Address;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::fault_proxy::ProxyPeer;
-use crate::support::proxied_cluster::ProxiedCluster;
-use crate::support::workload::{EAST, SIDES, WEST, address};
+use crate::support::workload::{EAST, SIDES, WEST};
+use crate::support::{ClusterOptions, ProxiedCluster, ProxyPeer, TestCluster, address, runtime};
 use crate::{poll, wait_for};
 
 /// Number of carts, enough to involve every owner and to include carts with no owner on one side of the network

@@ -9,7 +9,7 @@ use clap::{Arg, Command};
 use quorate_report::findings::{Advice, FindingKind};
 use quorate_server::metrics::catalog;
 
-use crate::support::command::CliCommand;
+use crate::support::CliCommand;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 

@@ -12,8 +12,7 @@ use quorate_protocol::wire::ClusterSpec;
 use crate::formats::{call, member};
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::change;
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::raw_frames::RawConnection;
+use crate::support::{ClusterOptions, RawConnection, TestCluster, runtime};
 use crate::{DEADLINE, poll, wait_for};
 
 const QUARANTINE_ENDED: &str = "the quarantine after the rejoin has ended";

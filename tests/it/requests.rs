@@ -14,12 +14,11 @@ use serde_json::{Value as Json, json};
 use crate::access_web::{access, s3_client};
 use crate::clock_skew::set_clock;
 use crate::resource_faults::{load_shim, set_rule};
-use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, path_string};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::fault_proxy::{LinkFault, ProxyPeer};
 use crate::support::flood::StopOnDrop;
-use crate::support::http::{HttpClient, item_path};
-use crate::support::process::Signal;
+use crate::support::{
+    ClusterOptions, HttpClient, LinkFault, ProxyPeer, Signal, TOKEN, TestCluster, item_path, path_string,
+};
 use crate::{wait_for, wait_for_slowly};
 
 /// The findings that only the drills provoke.

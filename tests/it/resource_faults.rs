@@ -14,11 +14,9 @@ use self::Reaction::{Exits, Ignores, Reports, Unready};
 use crate::access_web::s3_client;
 use crate::chunk_files::LoopDisk;
 use crate::readiness::wait_for_readyz;
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
-use crate::support::command::shell;
-use crate::support::http::{HttpClient, HttpResponse};
-use crate::support::process::Signal;
+use crate::support::cluster::NAMES;
 use crate::support::s3::S3Client;
+use crate::support::{ClusterOptions, HttpClient, HttpResponse, Signal, TestCluster, path_string, shell};
 use crate::{wait_for, wait_for_slowly};
 
 const ONE: &[usize] = &[0];

@@ -6,11 +6,8 @@ use quorate_client::AdminClient;
 use quorate_protocol::access::AccessPolicy;
 
 use crate::rebalance::change;
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::shell;
-use crate::support::process::Signal;
-use crate::support::raw_frames::RawConnection;
 use crate::support::s3::S3Client;
+use crate::support::{ClusterOptions, RawConnection, Signal, TestCluster, runtime, shell};
 use crate::{DEADLINE, poll, wait_for};
 
 /// Starts a cluster of one node, with `settings` appended to its configuration.

@@ -12,9 +12,7 @@ use serde_json::{Value as Json, json};
 
 use crate::DEADLINE;
 use crate::access::ONE_NODE;
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::{CommandOutput, shell};
-use crate::support::http::HttpClient;
+use crate::support::{ClusterOptions, CommandOutput, HttpClient, TestCluster, runtime, shell};
 
 /// Returns the list `name` of each page of `target`. Each page comes from the next node.
 fn pages(nodes: &[HttpClient], target: &str, name: &str) -> Vec<Vec<Json>> {

@@ -13,9 +13,7 @@ use crate::DEADLINE;
 use crate::process_faults::open_fifo;
 use crate::readiness::wait_for_readyz;
 use crate::resource_faults::{load_shim, set_rule};
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::shell;
-use crate::support::process::Signal;
+use crate::support::{ClusterOptions, Signal, TestCluster, shell};
 
 /// The watchdog timeout. The server pings four times per timeout.
 const WATCHDOG: Duration = Duration::from_secs(2);

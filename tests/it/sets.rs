@@ -7,7 +7,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use serde_json::{Value, json};
 
 use crate::rebalance::for_each_key;
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::{ClusterOptions, TestCluster, runtime};
 
 const COUNT: usize = 10_000;
 

@@ -7,10 +7,7 @@ use serde_json::{Value as Json, json};
 
 use crate::formats::assert_prints;
 use crate::support::backup::{Repository, Site, id, random_bytes};
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::shell;
-use crate::support::http::item_path;
-use crate::support::process::PROGRAM;
+use crate::support::{ClusterOptions, PROGRAM, TestCluster, item_path, shell};
 use crate::wait_for_slowly;
 
 const TINY: ClusterOptions = ClusterOptions { partitions: 2, ..ClusterOptions::SMALL };

@@ -3,8 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use crate::support::command::shell;
-use crate::support::process::PROGRAM;
+use crate::support::{PROGRAM, shell};
 
 #[test]
 fn sim_command_runs_the_adjacent_simulator_or_names_the_remedy() {

@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::command::shell_with_timeout;
-use crate::support::process::PROGRAM;
+use crate::support::{PROGRAM, shell_with_timeout};
 
 /// Runs a scenario. The `figures` must be counts of requests or bytes, which do not depend on the machine as rates do.
 fn assert_targets_met(scenario: &str, figures: &[&str]) {

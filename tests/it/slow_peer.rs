@@ -7,9 +7,7 @@ use std::fmt::Write as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::http::{HttpClient, item_path};
-use crate::support::process::Signal;
+use crate::support::{ClusterOptions, HttpClient, Signal, TestCluster, item_path};
 
 /// The number of rounds with all nodes running, and of rounds with one node stopped.
 const ROUNDS: usize = 4;

@@ -28,14 +28,13 @@ use crate::corruption::open_database;
 use crate::full_disk::SmallDisk;
 use crate::rebalance::{change, cluster_command, progress};
 use crate::support::backup::{Repository, Site, assert_counts, assert_same, id, random_bytes};
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::fault_proxy::{LinkFault, ProxyPeer};
 use crate::support::flood::StopOnDrop;
-use crate::support::process::Signal;
-use crate::support::raw_frames::{RawConnection, UNFENCED, frame};
+use crate::support::raw_frames::UNFENCED;
 use crate::support::s3_proxy::{ProxiedCommand, S3Request};
-use crate::support::workload::address;
+use crate::support::{
+    ClusterOptions, LinkFault, ProxyPeer, RawConnection, Signal, TestCluster, address, frame, path_string, runtime,
+};
 use crate::{DEADLINE, poll, poll_slowly, wait_for, wait_for_slowly};
 
 const NODES: usize = 6;

@@ -10,12 +10,10 @@ use quorate_protocol::ring::{Layout, RingParameters};
 use quorate_protocol::wire::{ClusterSpec, FailureCode};
 
 use crate::formats::call;
-use crate::support::cluster::{
-    ClusterOptions, NAMES, TestCluster, change_mode, make_certificates, path_string, runtime,
+use crate::support::cluster::{NAMES, change_mode, make_certificates};
+use crate::support::{
+    CliCommand, ClusterOptions, CommandOutput, Process, TestCluster, item_path, path_string, runtime,
 };
-use crate::support::command::{CliCommand, CommandOutput};
-use crate::support::http::item_path;
-use crate::support::process::Process;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -7,13 +7,13 @@ use std::{fs, thread};
 use quorate_protocol::wire::{FailureCode, InspectReply, InspectResult, Kind};
 use serde_json::Value as Json;
 
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string, runtime};
+use crate::support::cluster::NAMES;
 use crate::support::flood::StopOnDrop;
-use crate::support::http::{HttpClient, item_path};
-use crate::support::process::Signal;
-use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::pty::{TerminalAction, TerminalOutput, TerminalSize, run_on_terminal};
-use crate::support::raw_frames::{RawConnection, frame};
+use crate::support::{
+    ClusterOptions, HttpClient, ProxiedCluster, RawConnection, Signal, TestCluster, frame, item_path, path_string,
+    runtime,
+};
 use crate::{assert_contains, poll, wait_for, wait_for_slowly};
 
 const WIDE: TerminalSize = TerminalSize { columns: 150, rows: 24 };

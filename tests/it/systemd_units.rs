@@ -6,8 +6,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::support::cluster::path_string;
-use crate::support::process::PROGRAM;
+use crate::support::{PROGRAM, path_string};
 
 /// The highest acceptable score of `systemd-analyze security`, in tenths. The remaining exposure is inherent in a
 /// network service.

@@ -7,7 +7,7 @@ use crate::access::{add_carol, as_carol};
 use crate::access_web::http_client;
 use crate::formats::{assert_prints, call};
 use crate::support::backup::{Repository, Site};
-use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::{ClusterOptions, TestCluster};
 use crate::wait_for;
 
 #[track_caller]

@@ -9,10 +9,7 @@ use quorate_protocol::ring::{TableSettings, Tables};
 use quorate_protocol::types::ConflictPolicy;
 use serde_json::{Value as Json, json};
 
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::CommandOutput;
-use crate::support::http::item_path;
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, CommandOutput, TestCluster, address, item_path, runtime};
 use crate::{DEADLINE, wait_for};
 
 const TABLE: &str = "carts";

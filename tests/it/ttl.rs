@@ -7,10 +7,7 @@ use quorate_protocol::types::WallTime;
 use serde_json::{Value as Json, json};
 
 use crate::clock_skew::start_later;
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
-use crate::support::http::item_path;
-use crate::support::process::Process;
-use crate::support::workload::address;
+use crate::support::{ClusterOptions, Process, TestCluster, address, item_path, path_string, runtime};
 use crate::wait_for_slowly;
 
 /// The number of seconds by which the test advances the wall clocks of all nodes.

@@ -3,9 +3,7 @@
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::CliCommand;
-use crate::support::process::{Process, Signal};
+use crate::support::{CliCommand, ClusterOptions, Process, Signal, TestCluster};
 use crate::{DEADLINE, wait_for};
 
 /// The time after which a command that still dials the dead member has finished its checks of the running nodes.

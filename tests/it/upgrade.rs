@@ -17,13 +17,11 @@ use crate::formats::{NEXT_LEVEL_VARIABLE, TOO_OLD, assert_prints, call, roster, 
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::change;
 use crate::support::backup::random_bytes;
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::{CliCommand, shell};
-use crate::support::http::HttpClient;
-use crate::support::process::Signal;
-use crate::support::raw_frames::{RawConnection, frame, hello_for};
 use crate::support::s3::S3Client;
-use crate::support::workload::address;
+use crate::support::{
+    CliCommand, ClusterOptions, HttpClient, RawConnection, Signal, TestCluster, address, frame, hello_for, runtime,
+    shell,
+};
 use crate::{poll, wait_for};
 
 const OLD: FormatLevel = FormatLevel::LATEST;

@@ -14,10 +14,9 @@ use serde_json::{Value as Json, json};
 use tokio::runtime::Runtime;
 
 use crate::rebalance::{change, wait_until_done};
-use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
-use crate::support::command::{CommandOutput, shell};
-use crate::support::process::{PROGRAM, Process, Signal};
-use crate::support::workload::address;
+use crate::support::{
+    ClusterOptions, CommandOutput, PROGRAM, Process, Signal, TOKEN, TestCluster, address, runtime, shell,
+};
 use crate::{DEADLINE, deletes, poll, wait_for, wait_for_slowly, wait_for_within};
 
 /// The sorted values of each key.

@@ -14,10 +14,8 @@ use crate::findings::wait_for_agreement;
 use crate::full_disk::SmallDisk;
 use crate::rebalance::REBALANCE_TIMEOUT;
 use crate::support::backup::Site;
-use crate::support::cluster::{ALL_NAMES as NAMES, ClusterOptions, TestCluster, path_string, runtime};
-use crate::support::http::{HttpResponse, item_path};
-use crate::support::process::Signal;
-use crate::support::workload::address;
+use crate::support::cluster::ALL_NAMES as NAMES;
+use crate::support::{ClusterOptions, HttpResponse, Signal, TestCluster, address, item_path, path_string, runtime};
 use crate::{wait_for, wait_for_slowly, wait_for_within};
 
 const PARTITIONS: u32 = 8;

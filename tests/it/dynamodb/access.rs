@@ -14,9 +14,8 @@ use crate::access::{Connection, DENIED, ONE_NODE, add_carol, as_carol, partition
 use crate::access_web::{access, http_client};
 use crate::audit::wait_for_last_lines;
 use crate::support::backup::Repository;
-use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::dynamodb::{DynamoDbClient, DynamoDbError, STREAM_OPERATIONS};
-use crate::support::raw_frames::frame;
+use crate::support::{ClusterOptions, TestCluster, frame};
 use crate::{wait_for, wait_for_slowly};
 
 /// The operations that name no table.

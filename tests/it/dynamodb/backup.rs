@@ -4,8 +4,8 @@ use quorate_protocol::types::{Address, TableName};
 use serde_json::{Value as Json, json};
 
 use crate::support::backup::{Repository, Site, assert_counts};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::dynamodb::DynamoDbClient;
+use crate::support::{ClusterOptions, TestCluster, runtime};
 use crate::wait_for;
 
 fn start(partitions: u32) -> (Site, DynamoDbClient) {

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::json;
 
 use crate::access::ONE_NODE;
-use crate::support::cluster::TestCluster;
+use crate::support::TestCluster;
 use crate::support::dynamodb::DynamoDbClient;
 use crate::{DEADLINE, wait_for};
 

@@ -10,8 +10,8 @@ mod transfer;
 
 use serde_json::{Value as Json, json};
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::dynamodb::{DynamoDbClient, DynamoDbError};
+use crate::support::{ClusterOptions, TestCluster};
 use crate::{poll, wait_for_slowly};
 
 fn item(id: u32) -> Json {

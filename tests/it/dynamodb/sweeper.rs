@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::{ClusterOptions, TestCluster};
 use crate::{poll_slowly, wait_for_slowly};
 
 #[test]

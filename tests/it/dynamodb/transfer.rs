@@ -9,10 +9,8 @@ use serde_json::{Value as Json, json};
 use super::clients::run_in_new_cluster;
 use crate::access::ONE_NODE;
 use crate::dev_command::DevProcess;
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::{CliCommand, shell_with_timeout};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::process::{PROGRAM, Signal};
+use crate::support::{CliCommand, ClusterOptions, PROGRAM, Signal, TestCluster, shell_with_timeout};
 use crate::wait_for;
 
 /// Returns `quorate dynamodb ARGUMENTS`, with the key and the endpoints of `clients`.

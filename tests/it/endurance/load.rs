@@ -11,12 +11,9 @@ use tokio::runtime::Runtime;
 use super::FIRST_MEMBERS;
 use super::bank::Bank;
 use super::round::WORKLOADS;
-use crate::support::cluster::runtime;
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::http::HttpClient;
-use crate::support::lock;
-use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::s3::S3Client;
+use crate::support::{HttpClient, ProxiedCluster, lock, runtime};
 use crate::wait_for_slowly;
 
 /// The ordered table that is written over HTTP, scanned and watched.

@@ -35,8 +35,7 @@ use crate::resource_faults::{load_shim, set_rule};
 use crate::support::backup::{Repository, Site};
 use crate::support::cluster::ALL_NAMES as NAMES;
 use crate::support::fault_proxy::ProxyPeer::{Clients, Node};
-use crate::support::process::Signal;
-use crate::support::proxied_cluster::ProxiedCluster;
+use crate::support::{ProxiedCluster, Signal};
 use crate::write_off::{wait_for_all_copies, wait_for_audit, wait_until_written_off};
 use crate::{wait_for_slowly, wait_for_within};
 

@@ -9,7 +9,8 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::cluster::{ALL_NAMES as NAMES, TestCluster};
+use crate::support::TestCluster;
+use crate::support::cluster::ALL_NAMES as NAMES;
 
 /// A quantity that is sampled, and the growth of its peak that is tolerated.
 struct Resource {

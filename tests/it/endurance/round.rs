@@ -20,11 +20,9 @@ use serde_json::Value as Json;
 use super::load::{BUCKET, Load, NodeClients, PAGES, number, table_name, text};
 use crate::cas_chaos::{applied, random_below, settle, state_of};
 use crate::support::backup::{elements, random_bytes};
-use crate::support::http::{HttpResponse, item_path};
-use crate::support::lock;
 use crate::support::s3::S3Client;
-use crate::support::strict_workload::{SHARED_TABLE, StrictWorkload};
-use crate::support::workload::address;
+use crate::support::strict_workload::SHARED_TABLE;
+use crate::support::{HttpResponse, StrictWorkload, address, item_path, lock};
 use crate::wait_for_slowly;
 
 /// A step of a session. It returns an error if a request fails, and panics if a checker fails.

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::S3Cluster;
 use crate::access_web::{access, s3_client, start_cluster};
-use crate::support::cluster::ClusterOptions;
+use crate::support::ClusterOptions;
 use crate::wait_for;
 
 const POLICY: &[u8] = br#"{"Statement":

@@ -4,7 +4,7 @@
 
 use super::S3Cluster;
 use crate::dev_command::run_in_dev_cluster;
-use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::{ClusterOptions, TestCluster};
 
 const APPLICATIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/s3/applications");
 /// Makes `q` the name of the endpoint for `mc`.

@@ -4,9 +4,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::S3Cluster;
-use crate::support::cluster::{ClusterOptions, TOKEN};
-use crate::support::process::Signal;
 use crate::support::s3::S3Client;
+use crate::support::{ClusterOptions, Signal, TOKEN};
 use crate::wait_for;
 
 /// The duration of the freeze, which outlasts the 12 s idle timeout of the node's connections to its peers.

@@ -14,13 +14,11 @@ use std::time::{Duration, Instant};
 
 use quorate_frontend::NodeItemStore;
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::{CommandOutput, shell_with_timeout};
-use crate::support::fault_proxy::{LinkFault, ProxyPeer};
-use crate::support::http::HttpClient;
-use crate::support::process::Signal;
-use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::s3::S3Client;
+use crate::support::{
+    ClusterOptions, CommandOutput, HttpClient, LinkFault, ProxiedCluster, ProxyPeer, Signal, TestCluster,
+    shell_with_timeout,
+};
 use crate::{poll_slowly, wait_for};
 
 /// The timeout of a shell command, long enough for a backup on a busy machine.

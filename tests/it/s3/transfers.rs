@@ -6,9 +6,8 @@ use std::ops::RangeInclusive;
 
 use super::{S3Cluster, TIMEOUT};
 use crate::http_fairness::{CONNECTIONS_MAX, prepare, raise_open_files_limit};
-use crate::support::cluster::ClusterOptions;
-use crate::support::http::HttpClient;
 use crate::support::s3::S3Client;
+use crate::support::{ClusterOptions, HttpClient};
 use crate::wait_for;
 
 const OBJECT: &str = "/media/film";

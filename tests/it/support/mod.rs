@@ -21,6 +21,16 @@ pub(crate) mod workload;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub(crate) use self::cluster::{ClusterOptions, TOKEN, TestCluster, path_string, runtime};
+pub(crate) use self::command::{CliCommand, CommandOutput, shell, shell_with_timeout};
+pub(crate) use self::fault_proxy::{LinkFault, ProxyPeer};
+pub(crate) use self::http::{HttpClient, HttpResponse, item_path};
+pub(crate) use self::process::{PROGRAM, Process, Signal};
+pub(crate) use self::proxied_cluster::ProxiedCluster;
+pub(crate) use self::raw_frames::{RawConnection, failure_of, frame, hello_for};
+pub(crate) use self::strict_workload::StrictWorkload;
+pub(crate) use self::workload::address;
+
 /// Locks a mutex even if a thread has panicked while holding it.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

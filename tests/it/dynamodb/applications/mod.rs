@@ -6,7 +6,7 @@ mod vault;
 
 use super::clients::{run, run_in_new_cluster};
 use crate::dev_command::run_in_dev_cluster;
-use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::{ClusterOptions, TestCluster};
 
 /// Lets Node.js find its packages from the current directory.
 const LINK_PACKAGES: &str = "ln -s \"${DYNAMODB_CLIENTS:?}/node_modules\"";

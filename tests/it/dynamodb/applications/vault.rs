@@ -6,10 +6,8 @@ use serde_json::{Value as Json, json};
 
 use crate::dynamodb::clients::environment;
 use crate::support::backup::Repository;
-use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::http::HttpClient;
-use crate::support::process::Process;
+use crate::support::{ClusterOptions, HttpClient, Process, TestCluster};
 use crate::wait_for;
 
 /// A Vault server that uses one node of a cluster.

@@ -20,8 +20,7 @@ use crate::rebalance::{change, wait_until_done};
 use crate::support::backup::Repository;
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::fault_proxy::ProxyPeer::Node;
-use crate::support::process::{Process, Signal};
-use crate::support::proxied_cluster::ProxiedCluster;
+use crate::support::{Process, ProxiedCluster, Signal};
 use crate::wait_for;
 
 const MEMBERS: [usize; 3] = [0, 1, 2];

@@ -4,9 +4,8 @@ mod faults;
 
 use std::time::Duration;
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::command::{CommandOutput, shell_with_timeout};
 use crate::support::dynamodb::DynamoDbClient;
+use crate::support::{ClusterOptions, CommandOutput, TestCluster, shell_with_timeout};
 
 /// The timeout of a shell command, long enough for a test suite on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(400);
