@@ -49,14 +49,11 @@ fn every_subcommand_has_examples_and_every_example_parses() {
     for (path, definition) in &commands {
         let help = definition.clone().render_long_help().to_string();
         let example = format!("Examples:\n  quorate {path}");
-        assert!(help.contains(&example), "`quorate {path} --help` has no example; add one to cli/examples.rs:\n{help}");
+        assert!(help.contains(&example), "`quorate {path} --help` has no example; add one to examples.txt:\n{help}");
     }
-    for (path, examples) in examples::EXAMPLES {
-        assert!(commands.iter().any(|(leaf, _)| leaf == path), "examples.rs lists unknown subcommand `{path}`");
-        for (line, description) in *examples {
-            assert!(line.starts_with(&format!("quorate {path}")) && !description.is_empty(), "{line}");
-            command().try_get_matches_from(shell_words(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
-        }
+    for (line, description) in examples::all() {
+        assert!(line.starts_with("quorate ") && !description.starts_with("quorate "), "{line}");
+        command().try_get_matches_from(shell_words(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
     }
 }
 
