@@ -216,12 +216,12 @@ pub(crate) fn run(args: AccessArgs, connector: &Connector) -> anyhow::Result<Com
     use CredentialKind::{Key, Token};
     match args.command {
         AccessCommand::Grant { principal, level, patterns, member } => {
-            session::run(member, connector, async |session| {
+            session::run(&member, connector, async |session| {
                 set_level(session, &principal, &patterns, Some(level)).await
             })
         }
         AccessCommand::Revoke { principal, patterns, member } => {
-            session::run(member, connector, async |session| set_level(session, &principal, &patterns, None).await)
+            session::run(&member, connector, async |session| set_level(session, &principal, &patterns, None).await)
         }
         AccessCommand::List(args) => list(args, connector, &["PRINCIPAL", "LEVEL", "RESOURCE"], |policy| {
             let rows = policy.grants().map(|(principal, pattern, level)| {
@@ -261,7 +261,7 @@ async fn set_level(
     }
     let is_reduction = patterns.iter().any(|pattern| level < policy.level(principal, pattern));
     let change = policy.grant_change(principal, patterns, level, session.now());
-    session::apply(session, &change).await?;
+    session.apply(&change).await?;
     for pattern in patterns {
         anyhow::ensure!(
             session.policy().level(principal, pattern) == level,
@@ -300,11 +300,11 @@ fn add_chosen_key(key: &AccessKey, args: &AddArgs, connector: &Connector) -> any
     AccessKey::check_strength(id, key.secret())?;
     let principal = args.principal.clone();
     let json = args.json;
-    session::run(args.member.clone(), connector, async |session| {
+    session::run(&args.member, connector, async |session| {
         let credential = args.new_key(key.secret().clone(), session.now());
         let created = session.policy().find_key(&principal, key, credential.created)?.is_none();
         if created {
-            session::apply(session, &AccessPolicy::new_credential(id.to_owned(), credential.clone())).await?;
+            session.apply(&AccessPolicy::new_credential(id.to_owned(), credential.clone())).await?;
         }
         let stored = session.policy().find_key(&principal, key, credential.created);
         let expires = stored.context("the key was changed concurrently")?.and_then(Credential::expires);
@@ -365,9 +365,9 @@ fn add_credential(
     connector: &Connector,
     create: impl FnOnce(WallTime) -> (AccessPolicy, String),
 ) -> anyhow::Result<CommandOutcome> {
-    session::run(member.clone(), connector, async |session| {
+    session::run(member, connector, async |session| {
         let (change, secret_text) = create(session.now());
-        session::apply(session, &change).await?;
+        session.apply(&change).await?;
         output::print(format!("{secret_text}\n").as_bytes())?;
         for (id, _) in change.credentials() {
             let kind = CredentialKind::of_id(id).as_str();
@@ -383,7 +383,7 @@ fn revoke_credential(
     RevokeArgs { id, member }: RevokeArgs,
     connector: &Connector,
 ) -> anyhow::Result<CommandOutcome> {
-    session::run(member, connector, async |session| {
+    session::run(&member, connector, async |session| {
         let noun = kind.as_str();
         if CredentialKind::of_id(&id) != kind || session.policy().credentials().all(|(other, _)| other != id) {
             // The argument is not repeated, because it may be a secret that was passed by mistake.
@@ -392,7 +392,7 @@ fn revoke_credential(
             ));
             return Ok(CommandOutcome::NotFound);
         }
-        session::apply(session, &AccessPolicy::credential_revocation(id.clone())).await?;
+        session.apply(&AccessPolicy::credential_revocation(id.clone())).await?;
         output::print(format!("revoked {noun} {id}\n").as_bytes())?;
         Ok(session::confirmed_outcome(session))
     })
@@ -419,7 +419,7 @@ fn list(
     headers: &[&'static str],
     rows: impl FnOnce(&AccessPolicy) -> Vec<Json>,
 ) -> anyhow::Result<CommandOutcome> {
-    let mut rows = session::run(member, connector, async |session| Ok(rows(session.policy())))?;
+    let mut rows = session::run(&member, connector, async |session| Ok(rows(session.policy())))?;
     if let Some(principal) = principal {
         rows.retain(|row| row["principal"] == principal.as_str() || row["principal"] == "*");
     }

@@ -4,12 +4,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use clap::Args;
-use quorate_client::{Client, ClientOptions};
+use quorate_client::Client;
 use quorate_protocol::types::WallTime;
 use quorate_report::audit::{AuditEntry, AuditLine, OpenLines, first_address};
 
 use super::cluster::MemberArgs;
-use super::connection::{Connector, block_on};
+use super::connection::{Connector, block_on, with_client};
 use super::exit_code::CommandOutcome;
 use super::output;
 
@@ -64,26 +64,22 @@ fn parse_since(text: &str) -> Result<Since, &'static str> {
 ///
 /// # Errors
 /// Fails without an administrator certificate, or if the audit table cannot be read.
-pub(crate) fn run(args: AuditArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (nodes, credentials, timeout) = args.member.resolve(connector)?;
-    let mut options = ClientOptions::new(nodes, credentials);
-    options.timeouts.request = timeout;
+pub(crate) fn run(args: &AuditArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let options = args.member.resolve(connector)?;
     let print = |line: &AuditLine| output::print(if args.json { line.to_json() } else { line.to_text() }.as_bytes());
-    block_on(async {
-        let client = Client::connect(options).await?;
+    block_on(with_client(options, async |client| {
         let mut open = OpenLines::default();
         let since = args.since.map(|since| since.resolve(client.now())).unwrap_or_default();
-        let result = read_entries(&client, since, |entry| {
+        let result = read_entries(client, since, |entry| {
             if args.principal.as_ref().is_some_and(|name| *name != entry.event.principal) {
                 return Ok(());
             }
             open.add(entry).as_ref().map_or(Ok(()), print)
         })
         .await;
-        client.close().await;
         open.lines().try_for_each(print)?;
         result.map(|()| CommandOutcome::Success)
-    })
+    }))
 }
 
 /// Passes the entries from `since` on to `handle` in time order, reading one page at a time.

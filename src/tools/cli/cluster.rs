@@ -380,15 +380,15 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
         ClusterCommand::Change(args) => return change::run(args, connector),
         ClusterCommand::Settings(args) => return args.run(connector),
         ClusterCommand::Set(args) => return args.run(connector),
-        ClusterCommand::Progress(args) => return progress::run(args, connector),
+        ClusterCommand::Progress(args) => return progress::run(&args, connector),
         ClusterCommand::Pause(args) => return args.run(connector),
         ClusterCommand::Resume(args) => return args.run(connector),
         ClusterCommand::Undo(args) => return args.run(connector),
         ClusterCommand::RotateTokens(args) => return tokens::run(args),
-        ClusterCommand::EnableFormats(args) => return enable_formats::run(args, connector),
-        ClusterCommand::CanStop(args) => return can_stop::run(args, connector),
-        ClusterCommand::Losses(args) => return losses::run(args, connector),
-        ClusterCommand::AcceptLoss(args) => return accept_loss::run(args, connector),
+        ClusterCommand::EnableFormats(args) => return enable_formats::run(&args, connector),
+        ClusterCommand::CanStop(args) => return can_stop::run(&args, connector),
+        ClusterCommand::Losses(args) => return losses::run(&args, connector),
+        ClusterCommand::AcceptLoss(args) => return accept_loss::run(&args, connector),
     };
     let plan = args.validate()?;
     let credentials = args.admin.credentials()?;

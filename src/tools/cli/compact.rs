@@ -10,7 +10,7 @@ use quorate_protocol::ring::Member;
 use quorate_protocol::wire::{CompactRequest, CompactionProgress};
 use serde_json::json;
 
-use super::cluster::{MemberArgs, Members, dial_any};
+use super::cluster::{MemberArgs, Members};
 use super::connection::{Connector, block_on};
 use super::exit_code::CommandOutcome;
 use super::progress_bar::ProgressReporter;
@@ -89,11 +89,10 @@ impl NodeCompaction<'_> {
 }
 
 /// Runs `quorate compact`.
-pub(crate) fn run(args: CompactArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (seeds, credentials, timeout) = args.member.resolve(connector)?;
+pub(crate) fn run(args: &CompactArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let options = args.member.resolve(connector)?;
     block_on(async {
-        let seed = dial_any(&seeds, &credentials, timeout).await?;
-        let all = Members::fetch(&seed, timeout).await?;
+        let (all, seed) = Members::discover(&options).await?;
         seed.close().await;
         let is_selected = |member: &&Member| args.node.as_ref().is_none_or(|name| *name == member.name);
         let mut members: Vec<_> = all.metadata.registry().members().filter(is_selected).collect();

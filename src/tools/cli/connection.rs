@@ -76,20 +76,25 @@ impl Connector {
         connector.with_client(None, work)
     }
 
-    /// Connects a client, runs `work` with it, and closes the connections.
+    /// Runs [`with_client`] to completion, with the options of the client profile.
     pub(super) fn with_client<T>(
         &self,
         timeout: Option<Duration>,
         work: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let options = self.options(timeout)?;
-        block_on(async {
-            let client = Client::connect(options).await?;
-            let result = work(&client).await;
-            client.close().await;
-            result
-        })
+        block_on(with_client(self.options(timeout)?, work))
     }
+}
+
+/// Connects a client, runs `work` with it, and closes the connections.
+pub(super) async fn with_client<T>(
+    options: ClientOptions,
+    work: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let client = Client::connect(options).await?;
+    let result = work(&client).await;
+    client.close().await;
+    result
 }
 
 /// Initializes logging and runs a command's future on a single-threaded runtime.

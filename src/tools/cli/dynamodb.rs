@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use quorate_client::{Client, ClientOptions};
 use quorate_dynamodb::ErrorKind;
 use quorate_dynamodb::sweeper::{self, Counts, Findings, Verification};
 use quorate_dynamodb::tables::TableName;
@@ -12,7 +11,7 @@ use quorate_protocol::types::{self, DYNAMODB_CATALOG_TABLE, plural};
 use serde_json::json;
 
 use super::cluster::MemberArgs;
-use super::connection::{Connector, block_on};
+use super::connection::{Connector, block_on, with_client};
 use super::exit_code::CommandOutcome;
 use super::progress_bar::ProgressReporter;
 use super::{output, units};
@@ -72,20 +71,16 @@ pub(crate) fn run(args: DynamoDbArgs, connector: &Connector) -> anyhow::Result<C
 
 fn verify(args: VerifyArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let VerifyArgs { name, json, member } = args;
-    let (seeds, credentials, timeout) = member.resolve_any_role(connector)?;
-    let mut options = ClientOptions::new(seeds, credentials);
-    options.timeouts.request = timeout;
-    let result = block_on(async {
-        let client = Client::connect(options).await?;
+    let options = member.resolve_any_role(connector)?;
+    let result = block_on(with_client(options, async |client| {
         // Without this check, a missing grant would show only at the first repair.
         client.tables().check_admin(&types::TableName::new(DYNAMODB_CATALOG_TABLE.into())?).await?;
         let mut reporter = ProgressReporter::new("checked", "percent", 100, 0);
         let result =
             sweeper::verify(&client.model_store(), &name, &mut |done| reporter.update(done, String::new)).await;
         reporter.finish();
-        client.close().await;
         Ok(result)
-    })?;
+    }))?;
     let verification = match result {
         Err(error) if error.kind == ErrorKind::ResourceNotFound => {
             output::print_stderr(&format!("error: DynamoDB table {name} does not exist, or is being restored"));

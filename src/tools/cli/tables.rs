@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use futures_util::future::join_all;
-use quorate_client::{Client, ClientOptions, ItemCounts, TableAdmin, TableChangeResult};
+use quorate_client::{Client, ItemCounts, TableAdmin, TableChangeResult};
 use quorate_model::tables::{SettingsChange, hides_siblings, require_droppable};
 use quorate_protocol::ring::{TableSettings, Tables};
 use quorate_protocol::types::{ConflictPolicy, Strictness, TableName, TableOwner, plural};
@@ -26,7 +26,7 @@ use serde_json::{Value as Json, json};
 use super::address::parse_table_name;
 use super::cluster::{ConflictPolicyArg, MemberArgs};
 use super::confirm::confirm;
-use super::connection::{Connector, block_on};
+use super::connection::{Connector, block_on, with_client};
 use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
 use super::text_table::TextTable;
@@ -85,8 +85,8 @@ struct TableCreateArgs {
 }
 
 impl TableCreateArgs {
-    /// Returns the name of the table, or fails if it lacks the stripes that the flags request.
-    fn checked_name(&self) -> Result<TableName, UsageError> {
+    /// Fails if the name of the table lacks the stripes that the flags request.
+    fn check_stripes(&self) -> Result<(), UsageError> {
         let name = &self.name;
         match (name.stripes(), self.stripes) {
             (Some(named), Some(requested)) if named != requested => Err(UsageError(format!(
@@ -103,7 +103,7 @@ impl TableCreateArgs {
                     Err(error) => error.to_string(),
                 }))
             }
-            _ => Ok(name.clone()),
+            _ => Ok(()),
         }
     }
 }
@@ -224,30 +224,19 @@ impl TableSettingsArgs {
         }
     }
 
+    /// Fails if the table is of a kind that lacks one of the given settings.
+    fn check_applies_to(&self, name: &TableName) -> anyhow::Result<()> {
+        if self.conflicts.is_some() || self.versions.is_some() {
+            name.require_ordinary("--conflicts or --versions")?;
+        }
+        if self.quorum.is_some() {
+            name.require_ordinary("--quorum")?;
+        }
+        Ok(())
+    }
+
     const fn is_empty(&self) -> bool {
         self.conflicts.is_none() && self.ttl.is_none() && self.versions.is_none() && self.quorum.is_none()
-    }
-}
-
-/// The operation that `quorate table` was asked to perform: create, configure, list or drop.
-#[derive(Debug)]
-enum TableAction {
-    Create(TableName, TableSettingsArgs),
-    Set(TableName, TableSettingsArgs, bool),
-    List { json: bool, internal: bool },
-    Drop(TableName, bool),
-}
-
-impl TableCommand {
-    fn split(self) -> Result<(TableAction, MemberArgs), UsageError> {
-        Ok(match self {
-            Self::Create(args) => (TableAction::Create(args.checked_name()?, args.requested), args.member),
-            Self::Set(TableSetArgs { name, requested, yes, member }) => {
-                (TableAction::Set(name, requested, yes), member)
-            }
-            Self::List(TableListArgs { internal, json, member }) => (TableAction::List { json, internal }, member),
-            Self::Drop(TableDropArgs { name, yes, member }) => (TableAction::Drop(name, yes), member),
-        })
     }
 }
 
@@ -256,39 +245,30 @@ impl TableCommand {
 /// # Errors
 /// Fails if a request fails, `create` finds different settings, `set` finds no table, or a confirmation is needed
 /// without a terminal.
-pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (action, member) = args.command.split()?;
-    if matches!(&action, TableAction::Set(_, requested, _) if requested.is_empty()) {
-        return Err(
-            UsageError("no setting to change; pass --quorum, --conflicts, --ttl or --versions".to_owned()).into()
-        );
-    }
-    if let TableAction::Create(name, requested) | TableAction::Set(name, requested, _) = &action
-        && (requested.conflicts.is_some() || requested.versions.is_some())
-    {
-        name.require_ordinary("--conflicts or --versions")?;
-    }
-    if let TableAction::Create(name, requested) | TableAction::Set(name, requested, _) = &action
-        && requested.quorum.is_some()
-    {
-        name.require_ordinary("--quorum")?;
-    }
-    let (nodes, credentials, timeout) = member.resolve_any_role(connector)?;
-    let mut options = ClientOptions::new(nodes, credentials);
-    options.timeouts.request = timeout;
-    block_on(async {
-        let client = Client::connect(options).await?;
-        let outcome = match &action {
-            TableAction::Create(name, requested) => create(&client, name, requested).await,
-            TableAction::Set(name, requested, yes) => set(&client, name, requested, *yes).await,
-            TableAction::List { json, internal } => {
-                list(&client, *json, if *internal { ALL_TABLES } else { APPLICATION_TABLES }).await
-            }
-            TableAction::Drop(name, yes) => drop_table(&client, name, *yes).await,
-        };
-        client.close().await;
-        outcome
-    })
+pub(crate) fn run(args: &TableArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let member = match &args.command {
+        TableCommand::Create(args) => {
+            args.check_stripes()?;
+            args.requested.check_applies_to(&args.name)?;
+            &args.member
+        }
+        TableCommand::Set(args) if args.requested.is_empty() => {
+            bail!(UsageError("no setting to change; pass --quorum, --conflicts, --ttl or --versions".to_owned()))
+        }
+        TableCommand::Set(args) => {
+            args.requested.check_applies_to(&args.name)?;
+            &args.member
+        }
+        TableCommand::List(TableListArgs { member, .. }) | TableCommand::Drop(TableDropArgs { member, .. }) => member,
+    };
+    block_on(with_client(member.resolve_any_role(connector)?, async |client| match &args.command {
+        TableCommand::Create(args) => create(client, &args.name, &args.requested).await,
+        TableCommand::Set(args) => set(client, &args.name, &args.requested, args.yes).await,
+        TableCommand::List(args) => {
+            list(client, args.json, if args.internal { ALL_TABLES } else { APPLICATION_TABLES }).await
+        }
+        TableCommand::Drop(args) => drop_table(client, &args.name, args.yes).await,
+    }))
 }
 
 async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs) -> anyhow::Result<CommandOutcome> {

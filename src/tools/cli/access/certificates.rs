@@ -51,19 +51,19 @@ pub(super) struct RevokeArgs {
 pub(super) fn run(command: CertCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match command {
         CertCommand::Revoke(args) => revoke(args, connector),
-        CertCommand::List { json, member } => list(json, member, connector),
+        CertCommand::List { json, member } => list(json, &member, connector),
     }
 }
 
 fn revoke(RevokeArgs { identity, keep, member }: RevokeArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    session::run_in_cluster(member, connector, async |session, cluster| {
+    session::run_in_cluster(&member, connector, async |session, cluster| {
         let identity = resolve(&identity, cluster, session.registry())?;
         let cutoff = match &keep {
             Some(file) => issue_time(file, &identity)?,
             // A slow clock on this machine must not spare the latest certificates.
             None => to_issue_time(session.member_time().await?.max(SystemTime::now())),
         };
-        session::apply(session, &AccessPolicy::certificate_revocation(identity.to_string(), cutoff)).await?;
+        session.apply(&AccessPolicy::certificate_revocation(identity.to_string(), cutoff)).await?;
         let line =
             format!("revoked the certificates of {} issued before {}\n", identity.role, format_issue_time(cutoff));
         output::print(line.as_bytes())?;
@@ -93,7 +93,7 @@ fn issue_time(file: &Path, expected: &Identity) -> anyhow::Result<IssueTime> {
     Ok(issued)
 }
 
-fn list(json: bool, member: MemberArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+fn list(json: bool, member: &MemberArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let rows = session::run_in_cluster(member, connector, async |session, cluster| {
         let revoked = session.policy().revoked_certificates().iter().map(|(identity, cutoff)| {
             let before = format_issue_time(cutoff);

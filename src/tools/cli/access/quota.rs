@@ -94,7 +94,7 @@ fn change(
     CommonArgs { json, member }: CommonArgs,
     connector: &Connector,
 ) -> anyhow::Result<CommandOutcome> {
-    session::run(member, connector, async |session| {
+    session::run(&member, connector, async |session| {
         let quotas = session.policy().quotas();
         if limit.is_none() && quotas.limit(subject).is_none() {
             output::print_stderr(&format!("error: {subject} has no quota; see `quorate quota list`"));
@@ -117,7 +117,7 @@ fn change(
 }
 
 fn list(CommonArgs { json, member }: CommonArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let quotas = session::run(member, connector, async |session| Ok(session.quota_usage().await?))?;
+    let quotas = session::run(&member, connector, async |session| Ok(session.quota_usage().await?))?;
     if quotas.is_empty() {
         output::print_stderr("found no quotas");
         return Ok(CommandOutcome::Success);

@@ -1,7 +1,6 @@
 //! Runs an access or settings command in a [`PolicySession`].
 
 use quorate_client::PolicySession;
-use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::Member;
 use quorate_protocol::types::ClusterId;
 
@@ -12,7 +11,7 @@ use crate::output;
 
 /// Connects to all members, runs `work`, and then warns of each member that failed to respond.
 pub(crate) fn run<T>(
-    member: MemberArgs,
+    member: &MemberArgs,
     connector: &Connector,
     work: impl AsyncFnOnce(&mut PolicySession) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
@@ -21,14 +20,14 @@ pub(crate) fn run<T>(
 
 /// Like [`run`], but also passes the cluster's ID to `work`.
 pub(super) fn run_in_cluster<T>(
-    member: MemberArgs,
+    member: &MemberArgs,
     connector: &Connector,
     work: impl AsyncFnOnce(&mut PolicySession, ClusterId) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let (nodes, credentials, timeout) = member.resolve(connector)?;
+    let options = member.resolve(connector)?;
     block_on(async {
-        let mut session = PolicySession::open(dial_any(&nodes, &credentials, timeout).await?).await?;
-        let result = work(&mut session, credentials.cluster()).await;
+        let mut session = PolicySession::open(dial_any(&options).await?).await?;
+        let result = work(&mut session, options.credentials.cluster()).await;
         for (Member { name, .. }, error) in session.failed() {
             output::print_stderr(&format!(
                 "warning: {name} has not confirmed ({error}); it enforces the access policy and settings that it last \
@@ -38,11 +37,6 @@ pub(super) fn run_in_cluster<T>(
         session.close().await;
         result
     })
-}
-
-/// Applies a change on all reachable members.
-pub(super) async fn apply(session: &mut PolicySession, change: &AccessPolicy) -> anyhow::Result<()> {
-    Ok(session.apply(change).await?)
 }
 
 /// Returns the outcome of a revocation or a change of settings, which every member must confirm unless it is out.

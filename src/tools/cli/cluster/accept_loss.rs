@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use quorate_pki::Credentials;
+use quorate_client::ClientOptions;
 use quorate_protocol::ring::{Member, ReplicaState};
-use quorate_protocol::types::{HostPort, NodeId};
+use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{NodeStatus, ReplicaHealth};
 use quorate_report::member_report::MemberReport;
 use quorate_report::progress::rebuilt_nodes;
@@ -51,35 +51,34 @@ pub(super) struct AcceptLossArgs {
 }
 
 /// Runs `quorate cluster accept-loss`.
-pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (nodes, credentials, timeout) = args.member.resolve(connector)?;
+pub(super) fn run(args: &AcceptLossArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let options = args.member.resolve(connector)?;
     let (members, mut reports) = block_on(async {
-        let control = dial_any(&nodes, &credentials, timeout).await?;
-        let members = Members::fetch(&control, timeout).await?;
+        let (members, control) = Members::discover(&options).await?;
         let reports = members.query_all(&control).await;
         control.close().await;
         Ok((members, reports))
     })?;
     let registry = members.metadata.registry();
-    super::quarantine::end_unconfirmable(&nodes, registry, &reports, &credentials, timeout, args.yes)?;
+    super::quarantine::end_unconfirmable(&options, registry, &reports, args.yes)?;
     let affected = select(&reports, |status| status.is_some_and(has_loss));
     if affected.is_empty() {
         output::print(b"no member reports a loss\n")?;
     } else {
         let names = labels_of(registry, affected.iter().copied());
-        let losses = block_on(async { Ok(Losses::query(&members).await.named(&nodes, &credentials, timeout).await) })?;
+        let losses = block_on(async { Ok(Losses::query(&members).await.named(&options).await) })?;
         output::print(losses.to_text().as_bytes())?;
         if !confirm(&format!("this gives up the acknowledged writes that only {names} had"), args.yes)? {
             return Ok(CommandOutcome::Failed);
         }
-        let consent = Consent { losses, members: &members, credentials: &credentials, timeout };
+        let consent = Consent { losses, members: &members, options: &options };
         for member in registry.members().filter(|member| affected.contains(&member.id)) {
             block_on(consent.send_to(member))?;
         }
         output::print(format!("accepted the loss on {names}\n").as_bytes())?;
         if !consent.losses.unnamed_partitions().is_empty() {
             output::print_stderr("waiting for the owners to restore what remains of the partitions");
-            reports = block_on(consent.follow_unnamed_losses(&nodes, reports))?;
+            reports = block_on(consent.follow_unnamed_losses(reports))?;
         }
     }
     let rebuilt = rebuilt_nodes(members.metadata.layout(), &reports);
@@ -97,8 +96,7 @@ pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result
 struct Consent<'a> {
     losses: Losses,
     members: &'a Members,
-    credentials: &'a Credentials,
-    timeout: Duration,
+    options: &'a ClientOptions,
 }
 
 impl Consent<'_> {
@@ -118,13 +116,13 @@ impl Consent<'_> {
     ///
     /// The owners notice such a loss at different times. Each also gives up its votes together with the items, and
     /// reports a majority loss once it has compared its copy with the others.
-    async fn follow_unnamed_losses(&self, nodes: &[HostPort], mut reports: Reports) -> anyhow::Result<Reports> {
+    async fn follow_unnamed_losses(&self, mut reports: Reports) -> anyhow::Result<Reports> {
         let partitions = self.losses.unnamed_partitions();
         let registry = self.members.metadata.registry();
         let started = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
-            let control = dial_any(nodes, self.credentials, self.timeout).await?;
+            let control = dial_any(self.options).await?;
             let current = self.members.query_all(&control).await;
             control.close().await;
             let previous = std::mem::replace(&mut reports, current);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use quorate_client::AdminClient;
+use quorate_client::{AdminClient, ClientOptions};
 use quorate_pki::{Credentials, Role};
 use quorate_protocol::types::HostPort;
 
@@ -13,7 +13,7 @@ use crate::connection::Connector;
 use crate::request::parse_timeout;
 
 /// The arguments that locate an administrator's credentials: three files, or a directory and a certificate name.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Args)]
 pub(super) struct AdminArgs {
     /// Certificate of the administrator.
     #[arg(long, value_name = "FILE", requires_all = ["key", "ca"])]
@@ -43,13 +43,13 @@ impl AdminArgs {
     }
 
     /// Loads the administrator's certificate, key and CA.
-    pub(super) fn credentials(self) -> anyhow::Result<Credentials> {
-        let dir = self.admin_dir.unwrap_or_else(|| "./certs".into());
+    pub(super) fn credentials(&self) -> anyhow::Result<Credentials> {
+        let dir = self.admin_dir.clone().unwrap_or_else(|| "./certs".into());
         let admin = self.admin.as_deref().unwrap_or("admin");
         let file = |name: &str, extension: &str| dir.join(format!("{name}.{extension}"));
-        let certificate = self.certificate.unwrap_or_else(|| file(admin, "crt"));
-        let key = self.key.unwrap_or_else(|| file(admin, "key"));
-        let ca = self.ca.unwrap_or_else(|| file("ca", "crt"));
+        let certificate = self.certificate.clone().unwrap_or_else(|| file(admin, "crt"));
+        let key = self.key.clone().unwrap_or_else(|| file(admin, "key"));
+        let ca = self.ca.clone().unwrap_or_else(|| file("ca", "crt"));
         Credentials::load(&certificate, &key, &ca).context(
             "cannot load an administrator certificate; pass --admin-dir DIR --admin NAME, or --certificate, --key \
              and --ca; issue one with `quorate cert admin NAME`",
@@ -58,7 +58,7 @@ impl AdminArgs {
 }
 
 /// The arguments for connecting to a cluster member as an administrator.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct MemberArgs {
     /// Control address of any member. Default: the nodes in the profile.
     #[arg(long, value_name = "ADDR")]
@@ -80,46 +80,45 @@ impl MemberArgs {
     }
 
     /// Like [`Self::resolve`], but also uses a client certificate in the profile, for commands that grants can permit.
-    pub(crate) fn resolve_any_role(
-        self,
-        connector: &Connector,
-    ) -> anyhow::Result<(Vec<HostPort>, Credentials, Duration)> {
+    pub(crate) fn resolve_any_role(&self, connector: &Connector) -> anyhow::Result<ClientOptions> {
         match connector.options(None) {
-            Ok(options) if self.admin.flags().is_empty() => {
-                Ok((self.member.map_or(options.nodes, |member| vec![member]), options.credentials, self.timeout))
-            }
+            Ok(profile) if self.admin.flags().is_empty() => Ok(self.options(profile.nodes, profile.credentials)),
             _ => self.resolve(connector),
         }
     }
 
     /// Returns the node addresses, credentials and timeout for connecting as an administrator. An administrator
     /// certificate in the client profile is used only if no certificate flag was given.
-    pub(crate) fn resolve(self, connector: &Connector) -> anyhow::Result<(Vec<HostPort>, Credentials, Duration)> {
+    pub(crate) fn resolve(&self, connector: &Connector) -> anyhow::Result<ClientOptions> {
         // `--member` may name a node of another cluster than the development cluster.
         let dev_admin = connector.dev_admin().filter(|_| self.member.is_none());
         let profile = dev_admin.as_ref().unwrap_or(connector).options(None);
-        if let Ok(options) = &profile
+        if let Ok(profile) = &profile
             && self.admin.flags().is_empty()
-            && matches!(options.credentials.identity().role, Role::Admin(_))
+            && matches!(profile.credentials.identity().role, Role::Admin(_))
         {
-            let nodes = self.member.map_or_else(|| options.nodes.clone(), |member| vec![member]);
-            return Ok((nodes, options.credentials.clone(), self.timeout));
+            return Ok(self.options(profile.nodes.clone(), profile.credentials.clone()));
         }
         let nodes = match self.member {
-            Some(member) => vec![member],
+            Some(_) => Vec::new(),
             None => profile.context("no member to contact; pass --member ADDR or a --profile")?.nodes,
         };
-        Ok((nodes, self.admin.credentials()?, self.timeout))
+        Ok(self.options(nodes, self.admin.credentials()?))
+    }
+
+    /// Returns the options for connecting to `--member`, or else to the nodes in the profile.
+    fn options(&self, profile_nodes: Vec<HostPort>, credentials: Credentials) -> ClientOptions {
+        let nodes = self.member.clone().map_or(profile_nodes, |member| vec![member]);
+        let mut options = ClientOptions::new(nodes, credentials);
+        options.timeouts.request = self.timeout;
+        options
     }
 }
 
-/// Returns an administrative connection to the first of `nodes` that is a working member.
-pub(crate) async fn dial_any(
-    nodes: &[HostPort],
-    credentials: &Credentials,
-    timeout: Duration,
-) -> anyhow::Result<AdminClient> {
-    AdminClient::connect_any(credentials, nodes, timeout).await.context("cannot reach any member")
+/// Returns an administrative connection to the first node in `options` that is a working member.
+pub(crate) async fn dial_any(options: &ClientOptions) -> anyhow::Result<AdminClient> {
+    let control = AdminClient::connect_any(&options.credentials, &options.nodes, options.timeouts.request).await;
+    control.context("cannot reach any member")
 }
 
 /// Returns the `cluster progress` command line that uses the connector's profile.

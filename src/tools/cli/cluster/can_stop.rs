@@ -2,7 +2,6 @@
 
 use anyhow::Context as _;
 use clap::Args;
-use quorate_client::ClientOptions;
 use quorate_report::findings::{Observation, Placement, stop_obstacles};
 use serde_json::json;
 
@@ -34,10 +33,9 @@ pub(super) struct CanStopArgs {
 }
 
 /// Runs `quorate cluster can-stop`.
-pub(super) fn run(args: CanStopArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (seeds, credentials, timeout) = args.member.resolve_any_role(connector)?;
-    let options = ClientOptions::new(seeds, credentials);
-    let survey = block_on(async { Ok(query_cluster(&options, timeout).await) })?;
+pub(super) fn run(args: &CanStopArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let options = args.member.resolve_any_role(connector)?;
+    let survey = block_on(async { Ok(query_cluster(&options, options.timeouts.request).await) })?;
     let (view, layout) = survey.ring.as_ref().context("cannot reach any member; `quorate status` says why")?;
     let mut stopping = Vec::new();
     for name in &args.nodes {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use futures_util::future::join_all;
-use quorate_client::{AdminClient, ClientError};
+use quorate_client::{AdminClient, ClientError, ClientOptions};
 use quorate_pki::{Credentials, Role};
 use quorate_protocol::ring::{ClusterMetadata, LayoutId};
 use quorate_protocol::types::HostPort;
@@ -112,7 +112,7 @@ impl LayoutIdArg {
 
 impl PauseArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-        apply_change(self.member, connector, "rebalancing paused", |current, author| {
+        apply_change(&self.member, connector, "rebalancing paused", |current, author| {
             desired::set_paused(current, true, author)
         })
     }
@@ -120,7 +120,7 @@ impl PauseArgs {
 
 impl ResumeArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-        apply_change(self.member, connector, "rebalancing resumed", |current, author| {
+        apply_change(&self.member, connector, "rebalancing resumed", |current, author| {
             desired::set_paused(current, false, author)
         })
     }
@@ -128,7 +128,7 @@ impl ResumeArgs {
 
 impl UndoArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-        apply_change(self.member, connector, "last change reverted", |current, author| {
+        apply_change(&self.member, connector, "last change reverted", |current, author| {
             desired::undo(current, author).map(Some)
         })
     }
@@ -137,18 +137,17 @@ impl UndoArgs {
 /// Commits and broadcasts a cluster metadata change that needs no `--commit` flag: pausing, resuming or undoing a
 /// rebalance.
 fn apply_change(
-    member: MemberArgs,
+    member: &MemberArgs,
     connector: &Connector,
     summary: &str,
     next: impl FnOnce(&ClusterMetadata, &str) -> anyhow::Result<Option<ClusterMetadata>>,
 ) -> anyhow::Result<CommandOutcome> {
     let progress = member.progress_command(connector);
-    let (nodes, credentials, timeout) = member.resolve(connector)?;
+    let options = member.resolve(connector)?;
     block_on(async {
-        let control = dial_any(&nodes, &credentials, timeout).await?;
-        let members = Members::fetch(&control, timeout).await?;
+        let (members, control) = Members::discover(&options).await?;
         let current = &members.metadata;
-        let text = match next(current, admin_name(&credentials)?)? {
+        let text = match next(current, admin_name(&options.credentials)?)? {
             None => format!("layout {} is already in the requested state\n", current.layout().id()),
             Some(next) => {
                 let committed = control.change_metadata(current.layout().id(), &next).await?;
@@ -179,23 +178,22 @@ fn admin_name(credentials: &Credentials) -> anyhow::Result<&str> {
 /// Runs `quorate cluster change`.
 pub(super) fn run(args: ChangeArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let progress = args.member.progress_command(connector);
-    let (nodes, credentials, timeout) = args.member.resolve(connector)?;
+    let options = args.member.resolve(connector)?;
     let confirmation = args.commit.map_or(Confirmation::None, Confirmation::Layout);
-    block_on(change(&args.desired, &confirmation, &progress, (nodes, credentials, timeout)))
+    block_on(change(&args.desired, &confirmation, &progress, &options))
 }
 
 /// Applies a membership change without requiring `--commit`, and prints its plan.
 pub(crate) fn change_unconfirmed(desired: &DesiredChange, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let options = connector.options(None)?;
-    let member = (options.nodes, options.credentials, options.timeouts.request);
-    block_on(change(desired, &Confirmation::Any, &super::admin::progress_command(connector), member))
+    block_on(change(desired, &Confirmation::Any, &super::admin::progress_command(connector), &options))
 }
 
 /// Fails unless at least one node in the profile responds.
 pub(crate) fn ensure_reachable(connector: &Connector) -> anyhow::Result<()> {
     let options = connector.options(None)?;
     block_on(async {
-        dial_any(&options.nodes, &options.credentials, options.timeouts.request).await?.close().await;
+        dial_any(&options).await?.close().await;
         Ok(())
     })
 }
@@ -216,25 +214,24 @@ async fn change(
     desired: &DesiredChange,
     confirmation: &Confirmation,
     progress: &str,
-    (nodes, credentials, timeout): (Vec<HostPort>, Credentials, Duration),
+    options: &ClientOptions,
 ) -> anyhow::Result<CommandOutcome> {
-    let control = dial_any(&nodes, &credentials, timeout).await?;
-    let members = Members::fetch(&control, timeout).await?;
+    let (members, control) = Members::discover(options).await?;
     let current = &members.metadata;
-    let new_nodes = connect_new_nodes(&desired.add, &members, timeout).await?;
+    let new_nodes = connect_new_nodes(&desired.add, &members, options.timeouts.request).await?;
     for JoiningNode { name, control, .. } in &new_nodes {
         let refusal = || format!("cannot add {name}; nothing was changed");
         control.check_supported(current.formats().prepared()).with_context(refusal)?;
     }
     let states: Vec<NodeState> = new_nodes.iter().map(|new_node| new_node.state.clone()).collect();
-    let next = desired.apply(current, &states, admin_name(&credentials)?)?;
+    let next = desired.apply(current, &states, admin_name(&options.credentials)?)?;
     if let (Some(next), Confirmation::Layout(name)) = (&next, confirmation) {
         check_commit_id(name, current, next)?;
     }
     let mut text = match &next {
         Some(next) => {
             let (text, reachable) = tokio::join!(
-                preview(&control, desired, &members, next, &credentials),
+                preview(&control, desired, &members, next, &options.credentials),
                 reachability::check_change(desired, next, &members)
             );
             text.and_then(|text| reachable.map(|()| text))?

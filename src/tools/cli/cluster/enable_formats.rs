@@ -8,19 +8,16 @@
 //! thus proves that no member was added, rolled back or restored before the last one was prepared. From then on, the
 //! members themselves refuse such a node (see [`quorate_protocol::formats`]).
 
-use std::time::Duration;
-
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use futures_util::future::join_all;
-use quorate_client::AdminClient;
-use quorate_pki::Credentials;
+use quorate_client::{AdminClient, ClientOptions};
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, Member};
-use quorate_protocol::types::{HostPort, plural};
+use quorate_protocol::types::plural;
 use serde::Serialize;
 
-use super::admin::{MemberArgs, dial_any};
+use super::admin::MemberArgs;
 use super::members::{ALL_MEMBERS_REMEDY, Members};
 use crate::build_info;
 use crate::connection::{Connector, block_on};
@@ -53,10 +50,10 @@ struct Summary {
 }
 
 /// Runs `quorate cluster enable-formats`.
-pub(super) fn run(args: EnableFormatsArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (nodes, credentials, timeout) = args.member.resolve(connector)?;
+pub(super) fn run(args: &EnableFormatsArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let options = args.member.resolve(connector)?;
     let level = build_info::format_level();
-    let summary = block_on(enable(level, &nodes, &credentials, timeout))?;
+    let summary = block_on(enable(level, &options))?;
     if args.json {
         output::print_json(&serde_json::json!(summary))?;
     } else {
@@ -67,14 +64,8 @@ pub(super) fn run(args: EnableFormatsArgs, connector: &Connector) -> anyhow::Res
     Ok(CommandOutcome::Success)
 }
 
-async fn enable(
-    level: FormatLevel,
-    nodes: &[HostPort],
-    credentials: &Credentials,
-    timeout: Duration,
-) -> anyhow::Result<Summary> {
-    let first = dial_any(nodes, credentials, timeout).await?;
-    let all = Members::fetch(&first, timeout).await?;
+async fn enable(level: FormatLevel, options: &ClientOptions) -> anyhow::Result<Summary> {
+    let (all, first) = Members::discover(options).await?;
     let cluster = &all.metadata;
     first.close().await;
     let mut members: Vec<_> = cluster.registry().members().collect();

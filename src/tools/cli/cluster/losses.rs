@@ -1,25 +1,22 @@
 //! `quorate cluster losses`: lists the lost items by the names that users know, and the partitions with a loss.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
 use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_dynamodb::tables::{TableDefinition, list_definitions};
 use quorate_model::objects::{AffectedObject, AffectedObjects};
-use quorate_pki::Credentials;
 use quorate_protocol::ring::{KeyHash, Layout, Member, partition_of};
 use quorate_protocol::types::{
-    Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE, HostPort, PARTS_TABLE,
-    PartitionId,
+    Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE, PARTS_TABLE, PartitionId,
 };
 use quorate_report::escape::escape_bytes;
 use quorate_report::member_report::MemberReport;
 use quorate_report::progress::rebuilt_nodes;
 use serde_json::{Value as Json, json};
 
-use super::admin::{MemberArgs, dial_any};
+use super::admin::MemberArgs;
 use super::members::{Members, fetch_report};
 use crate::connection::{Connector, block_on};
 use crate::exit_code::CommandOutcome;
@@ -43,13 +40,12 @@ pub(super) struct LossesArgs {
 }
 
 /// Runs `quorate cluster losses`.
-pub(super) fn run(args: LossesArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (seeds, credentials, timeout) = args.member.resolve(connector)?;
+pub(super) fn run(args: &LossesArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let options = args.member.resolve(connector)?;
     let losses = block_on(async {
-        let control = dial_any(&seeds, &credentials, timeout).await?;
-        let members = Members::fetch(&control, timeout).await?;
+        let (members, control) = Members::discover(&options).await?;
         control.close().await;
-        Ok(Losses::query(&members).await.named(&seeds, &credentials, timeout).await)
+        Ok(Losses::query(&members).await.named(&options).await)
     })?;
     let is_clear = losses.items.is_empty() && losses.partitions.is_empty() && losses.errors.is_empty();
     if args.json {
@@ -119,13 +115,11 @@ impl Losses {
     }
 
     /// Looks up the objects and DynamoDB tables of the items. After an error, an item keeps its internal name.
-    pub(super) async fn named(mut self, seeds: &[HostPort], credentials: &Credentials, timeout: Duration) -> Self {
+    pub(super) async fn named(mut self, options: &ClientOptions) -> Self {
         if !self.items.keys().any(|address| address.table().is_model_table()) {
             return self;
         }
-        let mut options = ClientOptions::new(seeds.to_vec(), credentials.clone());
-        options.timeouts.request = timeout;
-        let client = match Client::connect(options).await {
+        let client = match Client::connect(options.clone()).await {
             Ok(client) => client,
             Err(error) => {
                 self.errors.push(format!("cannot look up the names of objects and DynamoDB tables: {error}"));

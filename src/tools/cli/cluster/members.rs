@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::join_all;
-use quorate_client::{AdminClient, ClientError, OutNodes};
+use quorate_client::{AdminClient, ClientError, ClientOptions, OutNodes};
 use quorate_pki::Credentials;
 use quorate_protocol::ring::{ClusterMetadata, Member};
 use quorate_protocol::types::{NodeId, plural};
 use quorate_report::member_report::MemberReport;
 
+use super::admin::dial_any;
 use super::label::labels_of;
 
 /// The last line of the refusal of a command that needs every member.
@@ -33,6 +34,12 @@ impl Members {
         let (metadata, status, _) = tokio::try_join!(contacted.metadata(), contacted.status(), contacted.view())?;
         let out = OutNodes::new(metadata.layout(), [&status]);
         Ok(Self { metadata, out, credentials: contacted.credentials(), timeout })
+    }
+
+    /// Fetches the members from the first node in `options` that is one. Also returns the connection to that node.
+    pub(crate) async fn discover(options: &ClientOptions) -> anyhow::Result<(Self, AdminClient)> {
+        let contacted = dial_any(options).await?;
+        Ok((Self::fetch(&contacted, options.timeouts.request).await?, contacted))
     }
 
     /// Connects to `member` to read its reports.

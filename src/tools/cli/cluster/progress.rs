@@ -4,15 +4,15 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use quorate_client::ClientOptions;
 use quorate_pki::{CertTime, Credentials};
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::HostPort;
 use quorate_report::progress::ChangeProgress;
 
 use super::super::connection::{Connector, block_on};
 use super::super::exit_code::CommandOutcome;
 use super::super::output;
-use super::admin::{MemberArgs, dial_any};
+use super::admin::MemberArgs;
 use super::members::Members;
 
 /// Show the progress of a rebalance and what blocks it.
@@ -36,14 +36,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BAR_WIDTH: usize = 30;
 
 /// Runs `quorate cluster progress`.
-pub(super) fn run(args: ProgressArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (nodes, credentials, timeout) = args.member.resolve(connector)?;
+pub(super) fn run(args: &ProgressArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let options = args.member.resolve(connector)?;
     block_on(async {
-        let (metadata, progress) = fetch_progress(&nodes, &credentials, timeout).await?;
+        let (metadata, progress) = fetch_progress(&options).await?;
         if args.json {
             output::print_json(&progress.to_json(&metadata))?;
         } else if args.watch {
-            return watch((nodes, credentials, timeout), progress).await;
+            return watch(options, progress).await;
         } else {
             output::print(progress.to_text(&metadata, None).as_bytes())?;
         }
@@ -51,13 +51,8 @@ pub(super) fn run(args: ProgressArgs, connector: &Connector) -> anyhow::Result<C
     })
 }
 
-async fn fetch_progress(
-    nodes: &[HostPort],
-    credentials: &Credentials,
-    timeout: Duration,
-) -> anyhow::Result<(ClusterMetadata, ChangeProgress)> {
-    let control = dial_any(nodes, credentials, timeout).await?;
-    let members = Members::fetch(&control, timeout).await?;
+async fn fetch_progress(options: &ClientOptions) -> anyhow::Result<(ClusterMetadata, ChangeProgress)> {
+    let (members, control) = Members::discover(options).await?;
     let reports = members.query_all(&control).await;
     control.close().await;
     anyhow::ensure!(
@@ -69,20 +64,17 @@ async fn fetch_progress(
 }
 
 /// Polls and redraws the progress until the rebalance is complete.
-async fn watch(
-    (nodes, mut credentials, timeout): (Vec<HostPort>, Credentials, Duration),
-    first: ChangeProgress,
-) -> anyhow::Result<CommandOutcome> {
+async fn watch(mut options: ClientOptions, first: ChangeProgress) -> anyhow::Result<CommandOutcome> {
     let started = Instant::now();
     let initial_bytes = first.bytes_transferred;
     loop {
-        let mut fetched = fetch_progress(&nodes, &credentials, timeout).await;
+        let mut fetched = fetch_progress(&options).await;
         // Retry once, because the contacted member may have just left the cluster, or the files may have been renewed.
         if fetched.is_err() {
-            if let Some(files) = credentials.files() {
-                credentials = Credentials::load_at(files, CertTime::now())?;
+            if let Some(files) = options.credentials.files() {
+                options.credentials = Credentials::load_at(files, CertTime::now())?;
             }
-            fetched = fetch_progress(&nodes, &credentials, timeout).await;
+            fetched = fetch_progress(&options).await;
         }
         let (metadata, progress) = fetched?;
         let throughput = (progress.bytes_transferred.saturating_sub(initial_bytes), started.elapsed());

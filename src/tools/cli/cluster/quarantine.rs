@@ -1,14 +1,12 @@
 //! The part of `quorate cluster accept-loss` that ends the quarantine of a node without a majority loss.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::join_all;
-use quorate_client::AdminClient;
-use quorate_pki::Credentials;
+use quorate_client::{AdminClient, ClientOptions};
 use quorate_protocol::ring::{Member, MemberRegistry};
-use quorate_protocol::types::{HostPort, NodeId};
+use quorate_protocol::types::NodeId;
 use quorate_report::member_report::MemberReport;
 
 use crate::confirm::confirm;
@@ -17,11 +15,9 @@ use crate::output;
 
 /// Ends each quarantine that cannot end by itself, because all other members are its sources already.
 pub(super) fn end_unconfirmable(
-    nodes: &[HostPort],
+    options: &ClientOptions,
     registry: &MemberRegistry,
     reports: &BTreeMap<NodeId, MemberReport>,
-    credentials: &Credentials,
-    timeout: Duration,
     yes: bool,
 ) -> anyhow::Result<()> {
     for member in registry.members() {
@@ -30,7 +26,7 @@ pub(super) fn end_unconfirmable(
         if status.is_none_or(super::accept_loss::has_loss) {
             continue;
         }
-        if !block_on(async { Ok(is_unconfirmable(member, nodes, registry, credentials, timeout).await) })? {
+        if !block_on(async { Ok(is_unconfirmable(member, options, registry).await) })? {
             continue;
         }
         let name = &member.name;
@@ -42,7 +38,7 @@ pub(super) fn end_unconfirmable(
         );
         ensure!(confirm(&prompt, yes)?, "{name} remains quarantined");
         block_on(async {
-            let control = AdminClient::connect_member(credentials, member, timeout).await?;
+            let control = AdminClient::connect_member(&options.credentials, member, options.timeouts.request).await?;
             control.accept_loss().await?;
             control.close().await;
             Ok(())
@@ -52,14 +48,11 @@ pub(super) fn end_unconfirmable(
     Ok(())
 }
 
-/// Returns whether `member` is quarantined, and neither `registry` nor any of `nodes` knows a member but its sources.
-async fn is_unconfirmable(
-    member: &Member,
-    nodes: &[HostPort],
-    registry: &MemberRegistry,
-    credentials: &Credentials,
-    timeout: Duration,
-) -> bool {
+/// Returns whether `member` is quarantined, and neither `registry` nor any contacted node knows a member but its
+/// sources.
+async fn is_unconfirmable(member: &Member, options: &ClientOptions, registry: &MemberRegistry) -> bool {
+    let ClientOptions { nodes, credentials, timeouts, .. } = options;
+    let timeout = timeouts.request;
     let Ok(control) = AdminClient::connect_member(credentials, member, timeout).await else { return false };
     let sources = control.hello().rejoin_sources.clone();
     control.close().await;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use futures_util::future::try_join_all;
-use quorate_client::{AdminClient, Client, ClientOptions};
+use quorate_client::{AdminClient, Client};
 use quorate_config::ByteSize;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::settings::{
@@ -22,7 +22,7 @@ use super::CreatePlan;
 use super::admin::MemberArgs;
 use super::retry::PermanentError;
 use crate::access::session;
-use crate::connection::{Connector, block_on};
+use crate::connection::{Connector, block_on, with_client};
 use crate::exit_code::{CommandOutcome, UsageError};
 use crate::output::{self, Colors};
 use crate::tables::guarantee_note;
@@ -139,7 +139,7 @@ fn describe(values: &SettingValues) -> String {
 
 impl SettingsArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-        let (stored, members) = session::run(self.member, connector, async |session| {
+        let (stored, members) = session::run(&self.member, connector, async |session| {
             Ok((session.settings().values(), session.statuses().await?))
         })?;
         let source = |compared: &ComparedSetting| match compared.name.parse::<Setting>() {
@@ -170,7 +170,7 @@ impl SetArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
         let allowed = self.consequences.allowed();
         ensure_tables_stay_writable(&self.settings, &self.member, connector)?;
-        session::run(self.member, connector, async |session| {
+        session::run(&self.member, connector, async |session| {
             let mut values = resolve(&self.settings, session.replicas())?;
             // A number would no longer be a majority if the replication factor rose at the same time.
             for (setting, value) in &mut values {
@@ -207,16 +207,9 @@ fn ensure_tables_stay_writable(
     if !assignments.contains(&Assignment { setting: Setting::ImplicitTables, value: Some(1) }) {
         return Ok(());
     }
-    let (nodes, credentials, timeout) = member.clone().resolve(connector)?;
-    let mut options = ClientOptions::new(nodes, credentials);
-    options.timeouts.request = timeout;
-    let (all, mut usage) = block_on(async {
-        let client = Client::connect(options).await?;
-        let all = client.tables().all().await;
-        let usage = client.tables().usage().await;
-        client.close().await;
-        Ok((all?, usage))
-    })?;
+    let options = member.resolve(connector)?;
+    let fetch = async |client: &Client| Ok((client.tables().all().await?, client.tables().usage().await));
+    let (all, mut usage) = block_on(with_client(options, fetch))?;
     if let Some((_, error)) = usage.missing.pop_first() {
         return Err(error).context("cannot list the implicit tables; nothing was changed");
     }

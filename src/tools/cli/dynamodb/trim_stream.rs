@@ -1,14 +1,13 @@
 //! `quorate dynamodb trim-stream`: drops the records of a table's streams.
 
 use clap::Args;
-use quorate_client::{Client, ClientOptions};
 use quorate_dynamodb::tables::TableName;
 use quorate_dynamodb::{ErrorKind, streams};
 use quorate_protocol::types::{self, DYNAMODB_CATALOG_TABLE, plural};
 
 use crate::cluster::MemberArgs;
 use crate::confirm::confirm;
-use crate::connection::{Connector, block_on};
+use crate::connection::{Connector, block_on, with_client};
 use crate::exit_code::CommandOutcome;
 use crate::output;
 
@@ -37,20 +36,15 @@ pub(super) struct TrimStreamArgs {
 
 pub(super) fn run(args: TrimStreamArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let TrimStreamArgs { name, only_disabled, yes, member } = args;
-    let (seeds, credentials, timeout) = member.resolve_any_role(connector)?;
+    let options = member.resolve_any_role(connector)?;
     if !confirm(&format!("this drops the stream records of table {name}, whether or not they were read"), yes)? {
         output::print_stderr("nothing was changed");
         return Ok(CommandOutcome::Failed);
     }
-    let mut options = ClientOptions::new(seeds, credentials);
-    options.timeouts.request = timeout;
-    let result = block_on(async {
-        let client = Client::connect(options).await?;
+    let result = block_on(with_client(options, async |client| {
         client.tables().check_admin(&types::TableName::new(DYNAMODB_CATALOG_TABLE.into())?).await?;
-        let result = streams::trim(&client.model_store(), &name, |stream| !(only_disabled && stream.is_open())).await;
-        client.close().await;
-        Ok(result)
-    })?;
+        Ok(streams::trim(&client.model_store(), &name, |stream| !(only_disabled && stream.is_open())).await)
+    }))?;
     match result {
         Ok(0) => {
             let kind = if only_disabled { "disabled stream" } else { "stream" };
