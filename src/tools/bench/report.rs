@@ -259,13 +259,6 @@ impl LatencyDistribution {
         self.0.last().map_or(0, |(value, _)| *value)
     }
 
-    /// Returns the mean latency in microseconds, or 0 if the histogram is empty.
-    #[must_use]
-    pub fn mean(&self) -> f64 {
-        let sum: f64 = self.0.iter().map(|(value, count)| *value as f64 * *count as f64).sum();
-        sum / (self.count() as f64).max(1.0)
-    }
-
     /// Adds the counts of `other` to this histogram.
     pub fn merge(&mut self, other: &Self) {
         let mut counts: BTreeMap<u64, u64> = self.0.iter().copied().collect();
