@@ -1,41 +1,17 @@
 //! Realistic benchmark runs and reports with fixed numbers, for tests.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use crate::operations::OpMix;
 use crate::report::{
     ALL_OPERATIONS, ClusterInfo, FaultEvent, LatencyDistribution, MachineInfo, OpStats, ProcessStats, REPORT_FORMAT,
     Report, RunReport, ScheduleStats, SecondStats, VersionStats,
 };
-use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
-use crate::store::Api;
-
-/// Returns sample settings for tests: a closed-loop benchmark of puts.
-pub(crate) fn settings() -> RunSettings {
-    RunSettings {
-        api: Api::Native,
-        mix: OpMix { put: 1, ..OpMix::default() },
-        keys: KeyDistribution::Uniform,
-        key_count: 1000,
-        items_per_key: 1,
-        value: ValueSize::Fixed(128),
-        pace: Pacing::Closed,
-        in_flight: 64,
-        duration: Duration::from_secs(10),
-        warmup: Duration::from_secs(1),
-        blind: false,
-        replace: false,
-        verify: false,
-        timeout: Duration::from_secs(2),
-        seed: 1,
-        processes: 1,
-        table: "bench".to_owned(),
-    }
-}
+use crate::rng::truncate_to_u64;
+use crate::settings::{Pacing, RunSettings};
 
 /// Builds sample benchmark results with the given throughput and p99 latency in each second.
-pub(crate) fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
+#[must_use]
+pub fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
     let timeline: Vec<SecondStats> = (0..)
         .zip(rates.iter().zip(p99s_us))
         .map(|(at, (rate, p99))| SecondStats {
@@ -62,7 +38,7 @@ pub(crate) fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
     };
     RunReport {
         name: name.to_owned(),
-        settings: settings(),
+        settings: RunSettings::default(),
         seconds: rates.len() as f64,
         operations: [("put".to_owned(), operations.clone()), (ALL_OPERATIONS.to_owned(), operations)].into(),
         processes: vec![
@@ -83,7 +59,8 @@ pub(crate) fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
 }
 
 /// Builds sample results of a ten-second open-loop benchmark in which no request was sent late.
-pub(crate) fn open_run(rate: f64, p99_us: f64) -> RunReport {
+#[must_use]
+pub fn open_run(rate: f64, p99_us: f64) -> RunReport {
     let mut run = run("open", &[rate; 10], &[p99_us; 10]);
     run.settings.pace = Pacing::Poisson(rate);
     run.schedule = Some(ScheduleStats { offered: rate, late: 0, late_max_us: 200, unsent: 0 });
@@ -91,9 +68,10 @@ pub(crate) fn open_run(rate: f64, p99_us: f64) -> RunReport {
 }
 
 /// Builds sample results of a benchmark in which a node is killed and restarted, with errors in between.
-pub(crate) fn run_with_faults() -> RunReport {
+#[must_use]
+pub fn run_with_faults() -> RunReport {
     let mut run = open_run(1000.0, 3000.0);
-    run.name = "timeline".to_owned();
+    "timeline".clone_into(&mut run.name);
     for second in run.timeline.iter_mut().filter(|second| (3..6).contains(&second.at)) {
         second.errors = 120;
         second.p99_us = 900_000;
@@ -109,7 +87,8 @@ pub(crate) fn run_with_faults() -> RunReport {
 }
 
 /// Wraps `runs` in a sample benchmark report for tests.
-pub(crate) fn report(runs: Vec<RunReport>) -> Report {
+#[must_use]
+pub fn report(runs: Vec<RunReport>) -> Report {
     Report {
         format: REPORT_FORMAT,
         created_at: "2026-11-28T12:00:00Z".to_owned(),
@@ -148,7 +127,5 @@ fn distribution(count: u64, p99_us: f64) -> LatencyDistribution {
 }
 
 fn round_to_u64(value: f64) -> u64 {
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "test values are small and positive")]
-    let rounded = value.round() as u64;
-    rounded
+    truncate_to_u64(value.round())
 }

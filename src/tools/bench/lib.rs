@@ -53,5 +53,5 @@ pub mod values;
 pub mod verify;
 pub mod ycsb;
 
-#[cfg(test)]
-mod fixtures;
+#[cfg(any(test, feature = "test-util"))]
+pub mod fixtures;

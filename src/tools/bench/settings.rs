@@ -124,6 +124,31 @@ pub enum Pacing {
     Poisson(f64),
 }
 
+/// A short closed loop of small puts through the native API.
+impl Default for RunSettings {
+    fn default() -> Self {
+        Self {
+            api: Api::Native,
+            mix: OpMix { put: 1, ..OpMix::default() },
+            keys: KeyDistribution::Uniform,
+            key_count: 1000,
+            items_per_key: 1,
+            value: ValueSize::Fixed(128),
+            pace: Pacing::Closed,
+            in_flight: 64,
+            duration: Duration::from_secs(10),
+            warmup: Duration::from_secs(1),
+            blind: false,
+            replace: false,
+            verify: false,
+            timeout: quorate_client::REQUEST_TIMEOUT,
+            seed: 1,
+            processes: 1,
+            table: "bench".to_owned(),
+        }
+    }
+}
+
 impl RunSettings {
     /// Returns the name that identifies this workload when two benchmark reports are compared, such as
     /// `put 1024 B, 256 in flight`.

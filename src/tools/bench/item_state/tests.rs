@@ -1,12 +1,11 @@
 //! Tests of key ownership, key sampling and context caching.
 
 use super::*;
-use crate::fixtures;
 use crate::settings::{KeyDistribution, RunSettings, ValueSize};
 use crate::values::ValueTag;
 
 fn settings(keys: u64) -> RunSettings {
-    RunSettings { key_count: keys, value: ValueSize::Fixed(100), in_flight: 1, ..fixtures::settings() }
+    RunSettings { key_count: keys, value: ValueSize::Fixed(100), in_flight: 1, ..RunSettings::default() }
 }
 
 #[test]

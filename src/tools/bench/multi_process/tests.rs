@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::*;
-use crate::fixtures;
 use crate::observer::RunPhase;
 
 /// An observer that records every progress update.
@@ -20,7 +19,7 @@ impl RunObserver for RecordingObserver {
 fn spawn_workers(processes: u16, script: &str) -> WorkerProcesses {
     let arguments = ["-c", script].map(Into::into).to_vec();
     let worker_command = WorkerCommand { program: "/bin/sh".into(), arguments };
-    let settings = RunSettings { processes, duration: Duration::from_secs(1), ..fixtures::settings() };
+    let settings = RunSettings { processes, duration: Duration::from_secs(1), ..RunSettings::default() };
     WorkerProcesses::start(&settings, Preparation::Load, None, &worker_command).expect("/bin/sh starts")
 }
 

@@ -1,10 +1,9 @@
 //! Tests of benchmark settings validation.
 
 use super::*;
-use crate::fixtures;
 
 fn valid_settings() -> RunSettings {
-    RunSettings { mix: OpMix { get: 95, put: 5, ..OpMix::default() }, key_count: 20_000, ..fixtures::settings() }
+    RunSettings { mix: OpMix { get: 95, put: 5, ..OpMix::default() }, key_count: 20_000, ..RunSettings::default() }
 }
 
 /// Applies `change` to valid settings and returns the validation error.

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use super::*;
-use crate::fixtures;
 use crate::settings::{KeyDistribution, Pacing, ValueSize};
 
 fn settings() -> RunSettings {
     let duration = Duration::from_secs(2);
-    RunSettings { value: ValueSize::Fixed(1024), in_flight: 256, duration, processes: 2, ..fixtures::settings() }
+    RunSettings { value: ValueSize::Fixed(1024), in_flight: 256, duration, processes: 2, ..RunSettings::default() }
 }
 
 fn counts(values: &[u64]) -> LatencyDistribution {

@@ -4,15 +4,15 @@ use std::fmt::Write as _;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::Args;
 use quorate_bench::cluster::LocalClusterOptions;
 use quorate_bench::compare::{Comparison, Measurement, Metric, MetricComparison, RunComparison, Verdict};
-use quorate_bench::compare_builds::{ComparisonConfig, run_interleaved};
+use quorate_bench::compare_builds::{put_settings, run_interleaved};
 use quorate_bench::report::{Report, RunReport};
 use quorate_bench::store::Store;
 use quorate_client::REQUEST_TIMEOUT;
+use quorate_protocol::types::plural;
 
 use super::super::connection::block_on;
 use super::super::exit_code::{CommandOutcome, UsageError};
@@ -56,9 +56,6 @@ pub(super) struct CompareArgs {
     #[arg(long, value_name = "MODE", value_parser = ["os", "interval", "sync"])]
     durability: Option<String>,
 }
-
-/// Duration of each run when comparing builds.
-const SLICE_DURATION: Duration = Duration::from_secs(2);
 
 /// Runs `quorate bench compare`.
 ///
@@ -113,10 +110,13 @@ impl CompareArgs {
     /// Starts a local cluster for each executable and alternates benchmark runs between them.
     async fn run_interleaved(&self) -> anyhow::Result<Vec<[RunReport; 2]>> {
         let sizes = if self.value_size.is_empty() { &[128, 1024][..] } else { &self.value_size };
-        let configs: Vec<ComparisonConfig> = sizes.iter().map(|size| self.comparison_config(*size)).collect();
-        for config in &configs {
+        let rounds = self.rounds.unwrap_or(10);
+        let keys = self.keys.unwrap_or(100_000);
+        let in_flight = self.in_flight.unwrap_or(64).into();
+        let workloads: Vec<_> = sizes.iter().map(|size| put_settings(*size, keys, in_flight)).collect();
+        for puts in &workloads {
             // A settings error starts with the name of the flag.
-            config.check().map_err(|error| UsageError(format!("--{error}")))?;
+            puts.check().map_err(|error| UsageError(format!("--{error}")))?;
         }
         let options = |server: &Path| LocalClusterOptions {
             server: Some(server.to_owned()),
@@ -131,12 +131,12 @@ impl CompareArgs {
         }
         let servers = [before.monitored_processes(), after.monitored_processes()];
         let mut pairs = Vec::new();
-        for config in &configs {
-            output::print_stderr(&format!("{} B: loading both clusters", config.value_bytes));
+        for puts in &workloads {
+            output::print_stderr(&format!("{} B: loading both clusters", puts.value.max()));
             let stores = clients.each_ref().map(Store::native);
             let clusters = [(&stores[0], &servers[0][..]), (&stores[1], &servers[1][..])];
-            let on_progress = |round| output::print_stderr(&format!("  {round} of {} rounds", config.rounds));
-            let result = run_interleaved(config, clusters, on_progress).await;
+            let on_progress = |round| output::print_stderr(&format!("  {round} of {rounds} rounds"));
+            let result = run_interleaved(puts, rounds, clusters, on_progress).await;
             // Report a crashed server first, since it explains any other error.
             before.check_alive()?;
             after.check_alive()?;
@@ -146,13 +146,6 @@ impl CompareArgs {
             client.close().await;
         }
         Ok(pairs)
-    }
-
-    fn comparison_config(&self, value_bytes: usize) -> ComparisonConfig {
-        let rounds = self.rounds.unwrap_or(10);
-        let keys = self.keys.unwrap_or(100_000);
-        let in_flight = self.in_flight.unwrap_or(64).into();
-        ComparisonConfig { value_bytes, in_flight, keys, rounds, duration: SLICE_DURATION, seed: 1 }
     }
 }
 
@@ -177,8 +170,7 @@ fn render(comparison: &Comparison) -> String {
 
 fn render_case(case: &RunComparison) -> String {
     let RunComparison { name, repetitions: (first, second), metrics: lines, warnings } = case;
-    let runs = |count: &usize| if *count == 1 { "1 run".to_owned() } else { format!("{count} runs") };
-    let mut out = paint(TextStyle::Bold, &format!("{name} ({} and {})", runs(first), runs(second)));
+    let mut out = paint(TextStyle::Bold, &format!("{name} ({} and {})", plural(first, "run"), plural(second, "run")));
     out.push('\n');
     let header = ["", "", "before", "after", "change", ""].map(str::to_owned).to_vec();
     let rows: Vec<Vec<String>> = std::iter::once(header).chain(lines.iter().map(row)).collect();
@@ -237,47 +229,18 @@ mod tests {
 
     #[test]
     fn table_shows_means_standard_errors_and_verdicts() {
-        let measurement = |mean: f64, error| Measurement { mean, std_error: error };
-        let line = |metric, a, b, p_value, verdict| MetricComparison {
-            metric,
-            before: a,
-            after: b,
-            change: 0.05,
-            p_value,
-            verdict,
+        let line = |metric, before: (f64, Option<f64>), after: (f64, Option<f64>), p_value, verdict| {
+            let [before, after] = [before, after].map(|(mean, std_error)| Measurement { mean, std_error });
+            MetricComparison { metric, before, after, change: 0.05, p_value, verdict }
         };
         let case = RunComparison {
             name: "put 128 B, 64 in flight".to_owned(),
             repetitions: (3, 1),
             metrics: vec![
-                line(
-                    Metric::Rate,
-                    measurement(20_000.0, Some(120.0)),
-                    measurement(21_000.0, Some(90.0)),
-                    Some(0.002),
-                    Verdict::Better,
-                ),
-                line(
-                    Metric::P99,
-                    measurement(4000.0, Some(100.0)),
-                    measurement(4200.0, Some(90.0)),
-                    Some(0.00001),
-                    Verdict::Worse,
-                ),
-                line(
-                    Metric::ServerCpu,
-                    measurement(40.0, None),
-                    measurement(42.0, None),
-                    None,
-                    Verdict::Inconclusive("repeat the runs"),
-                ),
-                line(
-                    Metric::Errors,
-                    measurement(0.0, Some(0.0)),
-                    measurement(0.002, Some(0.0)),
-                    Some(1.0),
-                    Verdict::Same,
-                ),
+                line(Metric::Rate, (20_000.0, Some(120.0)), (21_000.0, Some(90.0)), Some(0.002), Verdict::Better),
+                line(Metric::P99, (4000.0, Some(100.0)), (4200.0, Some(90.0)), Some(0.00001), Verdict::Worse),
+                line(Metric::ServerCpu, (40.0, None), (42.0, None), None, Verdict::Inconclusive("repeat the runs")),
+                line(Metric::Errors, (0.0, Some(0.0)), (0.002, Some(0.0)), Some(1.0), Verdict::Same),
             ],
             warnings: vec!["the settings differ".to_owned()],
         };

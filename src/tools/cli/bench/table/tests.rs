@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_bench::report::ClusterInfo;
+use quorate_bench::fixtures;
 use quorate_bench::report::{FaultEvent, ProcessStats, ScheduleStats, VerificationStats, VersionStats};
-use quorate_bench::settings::{KeyDistribution, OpMix, RunSettings, ValueSize};
-use quorate_bench::store::Api;
+use quorate_bench::settings::RunSettings;
 
 use super::*;
 
@@ -32,33 +31,12 @@ fn report(pace: Pacing) -> Report {
         memory_peak_bytes: 100 << 20,
     };
     let run = RunReport {
-        name: "put 1024 B, 64 in flight".to_owned(),
-        settings: RunSettings {
-            api: Api::Native,
-            mix: OpMix { put: 1, ..OpMix::default() },
-            keys: KeyDistribution::Uniform,
-            key_count: 1000,
-            items_per_key: 1,
-            value: ValueSize::Fixed(1024),
-            pace,
-            in_flight: 64,
-            duration: Duration::from_secs(1),
-            warmup: Duration::from_secs(2),
-            blind: false,
-            replace: false,
-            verify: true,
-            timeout: Duration::from_secs(2),
-            seed: 1,
-            processes: 1,
-            table: "bench".to_owned(),
-        },
-        seconds: 1.0,
+        settings: RunSettings { pace, warmup: Duration::from_secs(2), ..RunSettings::default() },
         operations: BTreeMap::from([
             ("put".to_owned(), operations(712, 2)),
             (ALL_OPERATIONS.to_owned(), operations(712, 2)),
         ]),
         processes: vec![process("n1", true), process("client", false)],
-        timeline: Vec::new(),
         events: vec![FaultEvent { at: 0.5, description: "kill n2".to_owned() }],
         versions: VersionStats { samples: 10, sum: 11, max: 2 },
         verification: Some(VerificationStats { checked: 500, stale: 1, ..VerificationStats::default() }),
@@ -69,26 +47,10 @@ fn report(pace: Pacing) -> Report {
             unsent: 0,
         }),
         invalid: vec!["values are not what was acknowledged".to_owned()],
-        background_load: None,
         warnings: vec!["n2 is not on this machine".to_owned()],
+        ..fixtures::run("put 1024 B, 64 in flight", &[1000.0], &[712.0])
     };
-    Report {
-        format: 1,
-        created_at: "2026-11-28T00:00:00Z".to_owned(),
-        command: Vec::new(),
-        program: "quorate 0.1.0 (abc)".to_owned(),
-        machine: MachineInfo { cpu: "A CPU".to_owned(), cores: 2, memory_bytes: 8 << 30, kernel: "linux 6".to_owned() },
-        cluster: ClusterInfo {
-            nodes: 3,
-            partitions: 64,
-            replicas: 3,
-            read_quorum: 2,
-            write_quorum: 2,
-            durability: vec!["os".to_owned()],
-            versions: vec!["0.1.0".to_owned()],
-        },
-        runs: vec![run],
-    }
+    fixtures::report(vec![run])
 }
 
 #[test]
@@ -115,8 +77,8 @@ put 1024 B, 64 in flight: 1 s after 2 s of warmup
   note: n2 is not on this machine
 
 cluster: 3 nodes of version 0.1.0, 64 partitions, N=3 R=2 W=2, durability os
-machine: A CPU, 2 cores, 8192 MiB, linux 6
-quorate 0.1.0 (abc), 2026-11-28T00:00:00Z
+machine: A processor, 2 cores, 8192 MiB, Linux 6.18
+quorate 0.1.0 (0123456), 2026-11-28T12:00:00Z
 ";
     assert_eq!(text, expected, "\n{text}");
 }
