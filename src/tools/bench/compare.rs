@@ -312,7 +312,7 @@ impl Metric {
 
     /// Returns this metric's value for the entire run, or `None` if it was not measured.
     fn value(self, run: &RunReport) -> Option<f64> {
-        let all = run.all().ok().filter(|all| all.count > 0)?;
+        let all = run.all().filter(|all| all.count > 0)?;
         let measured = |servers: bool| {
             let is_known = run.processes.iter().any(|process| process.is_server == servers && process.cpu_us > 0);
             is_known.then(|| run.cpu_us(servers))

@@ -270,21 +270,16 @@ impl LatencyDistribution {
 }
 
 impl RunReport {
-    /// Returns the run's totals over all operation types.
-    ///
-    /// # Errors
-    /// Returns a message if the totals are missing, which never happens in reports written by this crate.
-    pub fn all(&self) -> Result<&OpStats, String> {
-        self.operations
-            .get(ALL_OPERATIONS)
-            .ok_or_else(|| format!("benchmark run {:?} has no operation totals", self.name))
+    /// Returns the run's totals over all operation types. Every report that this crate writes has them.
+    #[must_use]
+    pub fn all(&self) -> Option<&OpStats> {
+        self.operations.get(ALL_OPERATIONS)
     }
 
     /// Returns the number of successful operations per second.
     #[must_use]
     pub fn rate(&self) -> f64 {
-        let all = self.operations.get(ALL_OPERATIONS);
-        let successes = all.map_or(0, |all| all.count.saturating_sub(all.errors.values().sum()));
+        let successes = self.all().map_or(0, |all| all.count.saturating_sub(all.errors.values().sum()));
         successes as f64 / self.seconds.max(0.001)
     }
 
@@ -292,7 +287,7 @@ impl RunReport {
     #[must_use]
     pub fn cpu_us(&self, servers: bool) -> f64 {
         let used: u64 = self.processes.iter().filter(|p| p.is_server == servers).map(|p| p.cpu_us).sum();
-        let count = self.operations.get(ALL_OPERATIONS).map_or(0, |all| all.count);
+        let count = self.all().map_or(0, |all| all.count);
         used as f64 / (count as f64).max(1.0)
     }
 
@@ -302,7 +297,7 @@ impl RunReport {
         let mut servers = self.processes.iter().filter(|process| process.is_server).peekable();
         servers.peek()?;
         let written: Option<f64> = servers.map(|server| Some(server.written_bytes? as f64)).sum();
-        Some(written? / self.all().ok()?.count.max(1) as f64)
+        Some(written? / self.all()?.count.max(1) as f64)
     }
 }
 

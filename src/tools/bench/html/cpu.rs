@@ -40,7 +40,7 @@ pub(super) fn section(page: &mut HtmlPage, report: &Report) {
 }
 
 fn bar<'a>(run: &'a RunReport, names: &[&str]) -> Option<CpuBar<'a>> {
-    let count = run.all().ok()?.count;
+    let count = run.all()?.count;
     if count == 0 {
         return None;
     }

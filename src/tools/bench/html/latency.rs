@@ -13,7 +13,7 @@ const POINTS_PER_NINE: u32 = 24;
 
 /// Writes the latency plot of a run, or a notice if no request completed.
 pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
-    let Ok(all) = run.all() else { return };
+    let Some(all) = run.all() else { return };
     if all.latency.count() == 0 {
         page.line("<p>No request completed, so there are no latencies.</p>");
         return;

@@ -35,7 +35,7 @@ fn row(run: &RunReport) -> Vec<String> {
     let clients = run.cpu_us(false);
     let or_dash = |is_known: bool, formatted: String| if is_known { formatted } else { "-".to_owned() };
     let mut cells = vec![run.name.clone(), format_compact(run.rate())];
-    if let Ok(all) = run.all().map(|all| &all.latency) {
+    if let Some(all) = run.all().map(|all| &all.latency) {
         let at = |fraction: f64| or_dash(all.count() > 0, format_millis(all.quantile(fraction) as f64));
         cells.extend([at(0.5), at(0.9), at(0.99), at(0.999), at(1.0)]);
     } else {
@@ -53,7 +53,7 @@ fn row(run: &RunReport) -> Vec<String> {
 
 /// Writes the numbers of failed conditions and of errors of each kind in a benchmark run to the HTML report.
 pub(super) fn errors(page: &mut HtmlPage, run: &RunReport) {
-    let Ok(all) = run.all() else { return };
+    let Some(all) = run.all() else { return };
     if all.failed_conditions > 0 {
         page.line(&format!("<p>Failed conditions: {}</p>", format_compact(all.failed_conditions as f64)));
     }

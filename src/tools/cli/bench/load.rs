@@ -89,11 +89,6 @@ pub(super) struct LoadArgs {
 }
 
 impl LoadArgs {
-    /// Returns whether the benchmark sends requests at a target rate set with `--rate`.
-    pub(super) const fn is_paced(&self) -> bool {
-        self.rate.is_some()
-    }
-
     /// Converts the arguments to validated run settings. The caller applies the client profile's timeout.
     pub(super) fn to_settings(&self) -> anyhow::Result<RunSettings> {
         let pace = match (self.rate, self.poisson) {

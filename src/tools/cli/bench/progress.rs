@@ -10,19 +10,10 @@ use quorate_protocol::types::plural;
 use super::super::output;
 use super::super::progress_bar::ProgressReporter;
 
-/// A progress bar for the current phase of a benchmark run.
+/// A progress bar for the current phase of a benchmark run. Dropping it removes the bar.
 #[derive(Default)]
 pub(super) struct ProgressDisplay {
     current: Option<(RunPhase, ProgressReporter)>,
-}
-
-impl ProgressDisplay {
-    /// Removes the progress bar.
-    pub(super) fn finish(&mut self) {
-        if let Some((_, bar)) = self.current.take() {
-            bar.finish();
-        }
-    }
 }
 
 impl RunObserver for ProgressDisplay {
@@ -33,7 +24,7 @@ impl RunObserver for ProgressDisplay {
     fn on_progress(&mut self, progress: &RunProgress) {
         let RunProgress { phase, done, total, second } = progress;
         if self.current.as_ref().is_none_or(|(current, _)| current != phase) {
-            self.finish();
+            self.current = None;
             let label = phase_label(*phase);
             let bar = match phase {
                 RunPhase::Warmup | RunPhase::Measuring => ProgressReporter::for_seconds(label, *total),

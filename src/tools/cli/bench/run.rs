@@ -70,10 +70,7 @@ impl RunArgs {
             // Blind writes leave siblings that would distort the next run. Reloading replaces them.
             let is_loaded = self.keep || (repetition > 0 && !settings.blind);
             let preparation = if is_loaded { Preparation::Keep } else { Preparation::Load };
-            let mut display = ProgressDisplay::default();
-            let run = target.run(&settings, preparation, &mut display).await;
-            display.finish();
-            runs.push(run?);
+            runs.push(target.run(&settings, preparation, &mut ProgressDisplay::default()).await?);
         }
         Ok((target.cluster.clone(), runs))
     }

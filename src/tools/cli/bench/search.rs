@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_bench::max_rate::{RateSearch, SearchPlan, Slo, SloOutcome};
+use quorate_bench::max_rate::{RateSearch, check_slo};
 use quorate_bench::report::{ClusterInfo, Report, RunReport};
 use quorate_bench::run::Preparation;
 use quorate_bench::settings::{Pacing, RunSettings};
@@ -78,12 +78,9 @@ pub(super) fn run(args: &SearchArgs, connector: &Connector) -> anyhow::Result<Co
 
 impl SearchArgs {
     fn to_settings(&self) -> anyhow::Result<RunSettings> {
-        if self.load.is_paced() {
-            return Err(UsageError::for_argument(
-                "--rate",
-                &"the search chooses the rate; set the first one with --start-rate",
-            )
-            .into());
+        if self.load.rate.is_some() {
+            let reason = "the search chooses the rate; set the first one with --start-rate";
+            return Err(UsageError::for_argument("--rate", &reason).into());
         }
         if self.p99.is_zero() {
             return Err(UsageError::for_argument("--p99", &"the latency limit must be positive, such as 5ms").into());
@@ -93,9 +90,7 @@ impl SearchArgs {
         }
         let mut initial = self.load.clone();
         (initial.rate, initial.poisson) = (Some(self.start_rate), true);
-        initial
-            .to_settings()
-            .map_err(|error| anyhow::Error::from(UsageError(error.to_string().replace("--rate", "--start-rate"))))
+        Ok(initial.to_settings().map_err(|error| UsageError(error.to_string().replace("--rate", "--start-rate")))?)
     }
 
     async fn search(
@@ -103,8 +98,7 @@ impl SearchArgs {
         target: &BenchTarget,
         settings: &RunSettings,
     ) -> anyhow::Result<(ClusterInfo, Vec<RunReport>, Option<f64>)> {
-        let slo = Slo::new(self.p99);
-        let mut search = RateSearch::new(SearchPlan { initial_rate: self.start_rate, precision: self.precision });
+        let mut search = RateSearch::new(self.start_rate, self.precision);
         let mut runs: Vec<RunReport> = Vec::new();
         while let Some(rate) = search.next() {
             let settings = RunSettings {
@@ -113,16 +107,10 @@ impl SearchArgs {
                 ..settings.clone()
             };
             let preparation = if runs.is_empty() { Preparation::Load } else { Preparation::Keep };
-            let mut display = ProgressDisplay::default();
-            let run = target.run(&settings, preparation, &mut display).await;
-            display.finish();
-            let run = run?;
-            let outcome = slo.evaluate(&run);
+            let run = target.run(&settings, preparation, &mut ProgressDisplay::default()).await?;
+            let outcome = check_slo(&run, self.p99);
             search.record(rate, &outcome);
-            let status = match &outcome {
-                SloOutcome::Met => "met".to_owned(),
-                SloOutcome::Failed(reason) => format!("not met: {reason}"),
-            };
+            let status = outcome.map_or_else(|reason| format!("not met: {reason}"), |()| "met".to_owned());
             output::print_stderr(&format!("{rate:.0}/s: {status}"));
             runs.push(run);
         }

@@ -84,8 +84,8 @@ impl TimelineArgs {
         let mut observer =
             TimelineObserver { display: ProgressDisplay::default(), injector: FaultInjector::spawn(local, script)? };
         let run = target.run(settings, Preparation::Load, &mut observer).await;
-        let TimelineObserver { mut display, injector } = observer;
-        display.finish();
+        let TimelineObserver { display, injector } = observer;
+        drop(display);
         let cluster = target.cluster;
         client.close().await;
         // Report a fault injector error first, since it explains a failed run.
