@@ -35,6 +35,7 @@ use quorate_protocol::settings::{ClusterSettings, Consequence, Setting, Settings
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::ClusterSpec;
 pub use server::NodeAction;
+pub(crate) use server::NodeState;
 use server::ServerProcess;
 
 use crate::observer::MonitoredProcess;
@@ -123,7 +124,7 @@ impl LocalCluster {
         let ports = PortBlock::reserve().ok_or(LocalClusterError::NoFreePorts)?;
         let mut cluster = Self::prepare(ports, options)?;
         for server in &mut cluster.servers {
-            server.start()?;
+            server.apply(NodeAction::Restart)?;
         }
         cluster.create(options).await?;
         cluster.set_quorums(options).await?;
@@ -190,24 +191,22 @@ impl LocalCluster {
         let settings = ClusterSettings::default().change(&quorums.into(), wall_clock_now());
         let settings = settings.map_err(|error| LocalClusterError::Options(format!("a quorum {error}")))?;
         let change = SettingsChange { settings, allowed: vec![Consequence::StaleReads] };
-        for address in &self.addresses {
-            let request = async {
-                let control = AdminClient::connect(&self.admin, *address, STARTUP_TIMEOUT).await?;
-                control.change_settings(&change).await
-            };
-            request.await.map_err(|error| self.not_serving(&error))?;
-        }
-        Ok(())
+        self.on_every_node(async |control| control.change_settings(&change).await).await
     }
 
     /// Applies a change of the access policy on every node.
     async fn change_access(&self, change: &AccessPolicy) -> Result<(), LocalClusterError> {
+        self.on_every_node(async |control| control.change_access(change).await).await
+    }
+
+    async fn on_every_node<T>(
+        &self,
+        request: impl AsyncFn(&AdminClient) -> Result<T, ClientError>,
+    ) -> Result<(), LocalClusterError> {
         for address in &self.addresses {
-            let request = async {
-                let control = AdminClient::connect(&self.admin, *address, STARTUP_TIMEOUT).await?;
-                control.change_access(change).await
-            };
-            request.await.map_err(|error| self.not_serving(&error))?;
+            let control = AdminClient::connect(&self.admin, *address, STARTUP_TIMEOUT).await;
+            let control = control.map_err(|error| self.not_serving(&error))?;
+            request(&control).await.map_err(|error| self.not_serving(&error))?;
         }
         Ok(())
     }
@@ -290,7 +289,7 @@ impl LocalCluster {
         let parameters =
             RingParameters { partitions: options.partitions, replicas: options.replicas, hash_seed: random_u64()? };
         let mut key = [0; 16];
-        getrandom::fill(&mut key).map_err(|error| LocalClusterError::Entropy(error.to_string()))?;
+        getrandom::fill(&mut key).map_err(LocalClusterError::Entropy)?;
         let spec = ClusterSpec::initial(self.admin.cluster(), roster, parameters, key)?;
         for control in controls {
             // All servers run the same executable, which may be an earlier release.
@@ -428,9 +427,7 @@ fn monitored_process(server: &ServerProcess) -> Option<MonitoredProcess> {
 }
 
 fn random_u64() -> Result<u64, LocalClusterError> {
-    let mut bytes = [0; 8];
-    getrandom::fill(&mut bytes).map_err(|error| LocalClusterError::Entropy(error.to_string()))?;
-    Ok(u64::from_be_bytes(bytes))
+    getrandom::u64().map_err(LocalClusterError::Entropy)
 }
 
 /// A new, private temporary directory that is removed on drop.

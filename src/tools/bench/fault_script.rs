@@ -10,12 +10,11 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{LocalCluster, LocalClusterError, NodeAction};
+use crate::cluster::{LocalCluster, LocalClusterError, NodeAction, NodeState};
 use crate::observer::MonitoredProcess;
 use crate::report::FaultEvent;
 
@@ -76,15 +75,6 @@ impl fmt::Display for ScriptedFault {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FaultScript(Vec<ScriptedFault>);
 
-/// The expected state of a node at one point in a fault schedule, used to validate the next fault: running, paused or
-/// killed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum NodeState {
-    Running,
-    Stopped,
-    Killed,
-}
-
 impl FaultScript {
     /// Sorts `faults` by time and validates them against the node names, the node states and the run's duration.
     pub fn new(mut faults: Vec<ScriptedFault>, nodes: &[&str], duration: Duration) -> Result<Self, ScriptError> {
@@ -98,25 +88,8 @@ impl FaultScript {
             if fault().trigger.at >= duration {
                 return Err(ScriptError::AfterEnd { fault: fault(), duration });
             }
-            *state = match (fault().action, *state) {
-                (NodeAction::Kill, NodeState::Running | NodeState::Stopped) => NodeState::Killed,
-                (NodeAction::Restart, NodeState::Killed) | (NodeAction::Continue, NodeState::Stopped) => {
-                    NodeState::Running
-                }
-                (NodeAction::Stop, NodeState::Running) => NodeState::Stopped,
-                (NodeAction::Kill | NodeAction::Stop | NodeAction::Continue, NodeState::Killed) => {
-                    return Err(ScriptError::InvalidState { fault: fault(), state: "the node is not running" });
-                }
-                (NodeAction::Restart, NodeState::Running | NodeState::Stopped) => {
-                    return Err(ScriptError::InvalidState { fault: fault(), state: "the node is already running" });
-                }
-                (NodeAction::Continue, NodeState::Running) => {
-                    return Err(ScriptError::InvalidState { fault: fault(), state: "the node is not stopped" });
-                }
-                (NodeAction::Stop, NodeState::Stopped) => {
-                    return Err(ScriptError::InvalidState { fault: fault(), state: "the node is already stopped" });
-                }
-            };
+            *state =
+                state.after(fault().action).map_err(|state| ScriptError::InvalidState { fault: fault(), state })?;
         }
         Ok(Self(faults))
     }
@@ -129,28 +102,23 @@ impl FaultScript {
 pub struct FaultInjector {
     /// Sends the start time to the injector thread. Dropping the sender stops the thread.
     start_tx: Option<SyncSender<Instant>>,
-    thread: Option<JoinHandle<Result<LocalCluster, LocalClusterError>>>,
-    log: Arc<Mutex<FaultLog>>,
+    thread: Option<JoinHandle<ScriptResult>>,
+    /// The server processes that restarts have created.
+    new_processes: Receiver<MonitoredProcess>,
 }
 
-/// A log of the faults that a benchmark has injected so far, and of the server processes that its node restarts have
-/// created.
-#[derive(Debug, Default)]
-struct FaultLog {
-    events: Vec<FaultEvent>,
-    new_processes: Vec<MonitoredProcess>,
-}
+/// The cluster after a script, and the faults that were injected.
+type ScriptResult = Result<(LocalCluster, Vec<FaultEvent>), LocalClusterError>;
 
 impl FaultInjector {
     /// Moves `cluster` to a new thread, which runs `script` once [`Self::start`] is called.
     pub fn spawn(cluster: LocalCluster, script: FaultScript) -> std::io::Result<Self> {
         // The first message starts the script. A second message or a disconnect cancels it.
         let (start_tx, start_rx) = sync_channel(1);
-        let log = Arc::new(Mutex::new(FaultLog::default()));
-        let shared = Arc::clone(&log);
+        let (process_tx, new_processes) = channel();
         let thread = std::thread::Builder::new().name("fault-injector".to_owned());
-        let thread = thread.spawn(move || run_script(cluster, script, &start_rx, &shared))?;
-        Ok(Self { start_tx: Some(start_tx), thread: Some(thread), log })
+        let thread = thread.spawn(move || run_script(cluster, script, &start_rx, &process_tx))?;
+        Ok(Self { start_tx: Some(start_tx), thread: Some(thread), new_processes })
     }
 
     /// Starts the fault script. Fault times are relative to `at`, the start of the measurement.
@@ -164,32 +132,25 @@ impl FaultInjector {
     /// Returns the server processes started since the previous call.
     #[must_use]
     pub fn take_new_processes(&self) -> Vec<MonitoredProcess> {
-        std::mem::take(&mut self.lock_log().new_processes)
+        self.new_processes.try_iter().collect()
     }
 
     /// Cancels the remaining faults, and returns the cluster and the faults that were injected.
-    pub fn finish(mut self) -> Result<(LocalCluster, Vec<FaultEvent>), LocalClusterError> {
-        drop(self.start_tx.take());
-        let thread = self.thread.take().map(JoinHandle::join);
-        let events = std::mem::take(&mut self.lock_log().events);
-        match thread {
-            Some(Ok(cluster)) => cluster.map(|cluster| (cluster, events)),
-            Some(Err(_)) | None => Err(LocalClusterError::Options("the fault injector thread panicked".to_owned())),
-        }
+    pub fn finish(mut self) -> ScriptResult {
+        self.join().unwrap_or_else(|| Err(LocalClusterError::Options("the fault injector thread panicked".to_owned())))
     }
 
-    fn lock_log(&self) -> std::sync::MutexGuard<'_, FaultLog> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Stops the thread. Returns `None` if it has panicked or was joined before.
+    fn join(&mut self) -> Option<ScriptResult> {
+        drop(self.start_tx.take());
+        self.thread.take()?.join().ok()
     }
 }
 
 impl Drop for FaultInjector {
     fn drop(&mut self) {
-        drop(self.start_tx.take());
-        if let Some(thread) = self.thread.take() {
-            // Dropping the returned cluster kills its processes and removes its files.
-            drop(thread.join());
-        }
+        // Dropping the returned cluster kills its processes and removes its files.
+        drop(self.join());
     }
 }
 
@@ -198,27 +159,24 @@ fn run_script(
     mut cluster: LocalCluster,
     script: FaultScript,
     start_rx: &Receiver<Instant>,
-    log: &Mutex<FaultLog>,
-) -> Result<LocalCluster, LocalClusterError> {
-    let Ok(started_at) = start_rx.recv() else { return Ok(cluster) };
-    for fault in script.0 {
-        let left = (started_at + fault.trigger.at).saturating_duration_since(Instant::now());
-        match start_rx.recv_timeout(left) {
-            Err(RecvTimeoutError::Timeout) => {}
+    process_tx: &Sender<MonitoredProcess>,
+) -> ScriptResult {
+    let mut events = Vec::new();
+    let Ok(started_at) = start_rx.recv() else { return Ok((cluster, events)) };
+    for ScriptedFault { action, trigger } in script.0 {
+        let left = (started_at + trigger.at).saturating_duration_since(Instant::now());
+        if start_rx.recv_timeout(left) != Err(RecvTimeoutError::Timeout) {
             // The run ended before this fault was due.
-            Ok(_) | Err(RecvTimeoutError::Disconnected) => return Ok(cluster),
+            break;
+        }
+        if let Some(process) = cluster.apply(&trigger.node, action)? {
+            process_tx.send(process).expect("the injector outlives its thread");
         }
         // Take the timestamp afterward, because a process needs a moment to exit.
-        let new_process = cluster.apply(&fault.trigger.node, fault.action)?;
-        let event = FaultEvent {
-            at: started_at.elapsed().as_secs_f64(),
-            description: format!("{} {}", fault.action.name(), fault.trigger.node),
-        };
-        let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
-        log.events.push(event);
-        log.new_processes.extend(new_process);
+        let at = started_at.elapsed().as_secs_f64();
+        events.push(FaultEvent { at, description: format!("{} {}", action.name(), trigger.node) });
     }
-    Ok(cluster)
+    Ok((cluster, events))
 }
 
 #[cfg(test)]

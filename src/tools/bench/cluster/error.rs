@@ -27,7 +27,7 @@ pub enum LocalClusterError {
     File { path: PathBuf, source: io::Error },
     /// The operating system failed to provide random bytes.
     #[error("cannot get random bytes from the operating system: {0}")]
-    Entropy(String),
+    Entropy(getrandom::Error),
     /// The certificates could not be issued.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
@@ -59,7 +59,7 @@ pub enum LocalClusterError {
     #[error("there is no node {node:?} in the local cluster; its nodes are {known}")]
     UnknownNode { node: String, known: String },
     /// The node's current state does not allow the requested action.
-    #[error("{node} cannot be {action}: {state}")]
+    #[error("cannot {action} {node}: {state}")]
     InvalidState { node: String, action: &'static str, state: &'static str },
     /// A signal could not be sent to a server process.
     #[error("cannot send a signal to node {node}: {source}")]

@@ -18,7 +18,7 @@ pub(super) struct ServerProcess {
     config: PathBuf,
     log: PathBuf,
     child: Option<Child>,
-    is_stopped: bool,
+    state: NodeState,
 }
 
 /// An action on a server process during a benchmark: kill, restart, pause or resume.
@@ -45,13 +45,27 @@ impl NodeAction {
             Self::Continue => "cont",
         }
     }
+}
 
-    const fn past_tense(self) -> &'static str {
-        match self {
-            Self::Kill => "killed",
-            Self::Restart => "restarted",
-            Self::Stop => "stopped",
-            Self::Continue => "continued",
+/// The state in which the actions so far have left a server process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NodeState {
+    Running,
+    Stopped,
+    Killed,
+}
+
+impl NodeState {
+    /// Returns the state after `action`, or the reason why this state does not allow it.
+    pub(crate) const fn after(self, action: NodeAction) -> Result<Self, &'static str> {
+        match (action, self) {
+            (NodeAction::Restart, Self::Killed) | (NodeAction::Continue, Self::Stopped) => Ok(Self::Running),
+            (NodeAction::Restart, _) => Err("the node is already running"),
+            (_, Self::Killed) => Err("the node is not running"),
+            (NodeAction::Kill, _) => Ok(Self::Killed),
+            (NodeAction::Stop, Self::Running) => Ok(Self::Stopped),
+            (NodeAction::Stop, Self::Stopped) => Err("the node is already stopped"),
+            (NodeAction::Continue, Self::Running) => Err("the node is not stopped"),
         }
     }
 }
@@ -68,7 +82,7 @@ impl ServerProcess {
             config: dir.join(format!("{name}.toml")),
             log: dir.join(format!("{name}.log")),
             child: None,
-            is_stopped: false,
+            state: NodeState::Killed,
         }
     }
 
@@ -78,14 +92,7 @@ impl ServerProcess {
     }
 
     /// Starts the server, appending its standard error to the log file.
-    pub(super) fn start(&mut self) -> Result<(), LocalClusterError> {
-        if self.child.is_some() {
-            return Err(LocalClusterError::InvalidState {
-                node: self.name.clone(),
-                action: "restarted",
-                state: "it is already running",
-            });
-        }
+    fn start(&mut self) -> Result<(), LocalClusterError> {
         let failed = |source| LocalClusterError::Start { program: self.program.clone(), source };
         let output = quorate_pki::files::append(&self.log).map_err(failed)?;
         let mut command = Command::new(&self.program);
@@ -98,28 +105,20 @@ impl ServerProcess {
         // Use a separate process group so that Ctrl-C reaches only the harness, which then stops the servers.
         command.process_group(0);
         self.child = Some(command.spawn().map_err(failed)?);
-        self.is_stopped = false;
         Ok(())
     }
 
     /// Kills, restarts, pauses or resumes the server. Fails if its state does not allow the action.
     pub(super) fn apply(&mut self, action: NodeAction) -> Result<(), LocalClusterError> {
-        let invalid_state =
-            |state| LocalClusterError::InvalidState { node: self.name.clone(), action: action.past_tense(), state };
-        match (action, self.child.is_some(), self.is_stopped) {
-            (NodeAction::Restart, ..) => return self.start(),
-            (_, false, _) => return Err(invalid_state("it is not running")),
-            (NodeAction::Stop, true, true) => return Err(invalid_state("it is already stopped")),
-            (NodeAction::Continue, true, false) => return Err(invalid_state("it is not stopped")),
-            (NodeAction::Kill, true, _) | (NodeAction::Stop, true, false) | (NodeAction::Continue, true, true) => {}
-        }
+        let invalid = |state| LocalClusterError::InvalidState { node: self.name.clone(), action: action.name(), state };
+        let next = self.state.after(action).map_err(invalid)?;
         match action {
             NodeAction::Kill => self.kill(),
+            NodeAction::Restart => self.start()?,
             NodeAction::Stop => self.signal(Signal::STOP)?,
             NodeAction::Continue => self.signal(Signal::CONT)?,
-            NodeAction::Restart => {}
         }
-        self.is_stopped = action == NodeAction::Stop;
+        self.state = next;
         Ok(())
     }
 
@@ -144,6 +143,7 @@ impl ServerProcess {
             Ok(None) => Ok(()),
             Ok(Some(status)) => {
                 self.child = None;
+                self.state = NodeState::Killed;
                 Err(LocalClusterError::Exited {
                     node: self.name.clone(),
                     status: describe_exit(status),
@@ -201,7 +201,7 @@ mod tests {
         let dir = std::env::temp_dir();
         let mut server = ServerProcess::new("n1", Path::new("/nonexistent/quorate"), &dir);
         let error = server.apply(NodeAction::Kill).expect_err("the server is not running");
-        assert_eq!(error.to_string(), "n1 cannot be killed: it is not running");
+        assert_eq!(error.to_string(), "cannot kill n1: the node is not running");
         let error = server.start().expect_err("no such program");
         assert!(error.to_string().contains("/nonexistent/quorate"), "{error}");
         fs::remove_file(dir.join("n1.log")).unwrap_or_default();
