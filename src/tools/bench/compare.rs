@@ -14,7 +14,7 @@
 //! time and bytes written are measured once per run, so comparing them requires repetitions. If repetitions vary by 2%,
 //! three per side detect a difference of 25%, five detect 10%, and ten detect 5%.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use quorate_protocol::types::plural;
 
@@ -379,20 +379,17 @@ fn valid_runs_by_name<'a>(
     which: &str,
     warnings: &mut Vec<String>,
 ) -> Vec<(&'a str, Vec<&'a RunReport>)> {
-    let mut order: Vec<&str> = Vec::new();
-    let mut named: BTreeMap<&str, Vec<&RunReport>> = BTreeMap::new();
+    let mut named = Vec::<(&str, Vec<&RunReport>)>::new();
     for run in &report.runs {
         if let Some(reason) = run.invalid.first() {
             warnings.push(format!("skipped the invalid run {:?} of the {which} report: {reason}", run.name));
-            continue;
+        } else if let Some((_, runs)) = named.iter_mut().find(|(name, _)| *name == run.name) {
+            runs.push(run);
+        } else {
+            named.push((&run.name, vec![run]));
         }
-        let runs = named.entry(&run.name).or_default();
-        if runs.is_empty() {
-            order.push(&run.name);
-        }
-        runs.push(run);
     }
-    order.into_iter().map(|name| (name, named.remove(name).unwrap_or_default())).collect()
+    named
 }
 
 /// Returns warnings if two reports come from different machines or cluster configurations.

@@ -9,8 +9,6 @@
 //!
 //! The page is also well-formed XML, which lets the tests check that every tag is closed.
 
-use std::fmt::Write as _;
-
 use markup::{HtmlPage, escape};
 
 use crate::report::{Report, RunReport};
@@ -100,15 +98,15 @@ fn section(page: &mut HtmlPage, run: &RunReport) {
 
 fn write_footer(page: &mut HtmlPage, report: &Report) {
     page.line("</main>");
-    let mut footnote = String::from("Latencies are measured from each request's intended send time");
-    if report.runs.iter().all(|run| run.schedule.is_none()) {
-        footnote =
-            String::from("A closed loop sends the next request when a reply arrives, so its latencies are those of ");
-        footnote.push_str("a saturated cluster");
-    }
-    write!(footnote, ". They include failed requests. CPU time and bytes cover local processes only.")
-        .unwrap_or_default();
-    page.line(&format!("<footer><p>{}</p></footer>", escape(&footnote)));
+    let latencies = match report.runs.iter().all(|run| run.schedule.is_none()) {
+        true => {
+            "A closed loop sends the next request when a reply arrives, so its latencies are those of a saturated \
+             cluster"
+        }
+        false => "Latencies are measured from each request's intended send time",
+    };
+    let scope = "They include failed requests. CPU time and bytes cover local processes only.";
+    page.line(&format!("<footer><p>{}. {scope}</p></footer>", escape(latencies)));
     page.line("</body>");
     page.line("</html>");
 }

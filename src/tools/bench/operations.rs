@@ -51,16 +51,7 @@ impl OpKind {
 
     /// Returns the operation's position in [`ALL`](Self::ALL).
     pub(crate) const fn index(self) -> usize {
-        match self {
-            Self::Get => 0,
-            Self::Put => 1,
-            Self::Delete => 2,
-            Self::Scan => 3,
-            Self::Range => 4,
-            Self::ReadModifyWrite => 5,
-            Self::Insert => 6,
-            Self::Add => 7,
-        }
+        self as usize
     }
 }
 

@@ -119,13 +119,7 @@ fn new_key_scan(store: &Store, settings: &RunSettings, items: &SharedItemState) 
 }
 
 fn stream_rng(settings: &RunSettings, share: WorkerShare, stream: RngStream) -> WorkloadRng {
-    let stream = match stream {
-        RngStream::Operations => 0,
-        RngStream::Arrivals => 1,
-        RngStream::Loading => 2,
-        RngStream::Values => 3,
-    };
-    WorkloadRng::new(settings.seed, u64::from(share.index) * 4 + stream)
+    WorkloadRng::new(settings.seed, u64::from(share.index) * 4 + stream as u64)
 }
 
 /// Generates this process's part of the load in a benchmark run, and returns the raw measurements.

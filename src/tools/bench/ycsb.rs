@@ -20,69 +20,31 @@ use crate::settings::KeyDistribution;
 pub use crate::operations::OpKind;
 
 /// One of the six core workloads of the YCSB benchmark.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum YcsbWorkload {
-    /// YCSB A: 50% reads and 50% updates.
-    A,
-    /// YCSB B: 95% reads and 5% updates.
-    B,
-    /// YCSB C: reads only.
-    C,
-    /// YCSB D: 95% reads that favor recent keys, and 5% inserts.
-    D,
-    /// YCSB E: 95% short range reads and 5% inserts.
-    E,
-    /// YCSB F: 50% reads and 50% read-modify-writes.
-    F,
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct YcsbWorkload {
+    /// The relative weights of the workload's operations.
+    pub mix: OpMix,
+    /// The distribution from which the workload picks keys.
+    pub keys: KeyDistribution,
+    /// The number of items (sort keys) per key.
+    pub items_per_key: u16,
 }
 
 impl YcsbWorkload {
-    /// All YCSB workloads, from A to F.
-    pub const ALL: [Self; 6] = [Self::A, Self::B, Self::C, Self::D, Self::E, Self::F];
-
-    /// Returns the workload's name on the command line.
+    /// Returns the workload with this letter, in either case.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::A => "a",
-            Self::B => "b",
-            Self::C => "c",
-            Self::D => "d",
-            Self::E => "e",
-            Self::F => "f",
-        }
-    }
-
-    /// Returns the relative weights of the workload's operations.
-    #[must_use]
-    pub fn mix(self) -> OpMix {
-        let mix = OpMix::default();
-        match self {
-            Self::A => OpMix { get: 50, put: 50, ..mix },
-            Self::B => OpMix { get: 95, put: 5, ..mix },
-            Self::C => OpMix { get: 100, ..mix },
-            Self::D => OpMix { get: 95, insert: 5, ..mix },
-            Self::E => OpMix { range: 95, insert: 5, ..mix },
-            Self::F => OpMix { get: 50, read_modify_write: 50, ..mix },
-        }
-    }
-
-    /// Returns the number of items (sort keys) per key in the workload.
-    #[must_use]
-    pub const fn items_per_key(self) -> u16 {
-        match self {
-            Self::E => 100,
-            Self::A | Self::B | Self::C | Self::D | Self::F => 1,
-        }
-    }
-
-    /// Returns the distribution from which the workload picks keys.
-    #[must_use]
-    pub const fn keys(self) -> KeyDistribution {
-        match self {
-            Self::D => KeyDistribution::Latest,
-            Self::A | Self::B | Self::C | Self::E | Self::F => KeyDistribution::Zipfian(ZIPF_EXPONENT),
-        }
+    pub fn named(letter: &str) -> Option<Self> {
+        let none = OpMix::default();
+        let zipfian = |mix| Self { mix, keys: KeyDistribution::Zipfian(ZIPF_EXPONENT), items_per_key: 1 };
+        Some(match letter.to_ascii_lowercase().as_str() {
+            "a" => zipfian(OpMix { get: 50, put: 50, ..none }),
+            "b" => zipfian(OpMix { get: 95, put: 5, ..none }),
+            "c" => zipfian(OpMix { get: 100, ..none }),
+            "d" => Self { mix: OpMix { get: 95, insert: 5, ..none }, keys: KeyDistribution::Latest, items_per_key: 1 },
+            "e" => Self { items_per_key: 100, ..zipfian(OpMix { range: 95, insert: 5, ..none }) },
+            "f" => zipfian(OpMix { get: 50, read_modify_write: 50, ..none }),
+            _ => return None,
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! The chart of CPU time per operation: one bar per run, stacked by process.
 
 use super::markup::{HtmlPage, coord, escape, format_compact, legend_entry};
-use super::plot::{Panel, Scale, WIDTH, truncate_label, write_text};
+use super::plot::{Panel, Scale, WIDTH, truncate_label, write_line, write_text};
 use crate::report::{Report, RunReport};
 
 /// Height of a chart row, which consists of a bar and its label.
@@ -64,12 +64,8 @@ fn figure(page: &mut HtmlPage, bars: &[CpuBar<'_>], names: &[&str]) {
     page.open_plot("wide", "Microseconds by process", subtitle, &legend, (WIDTH, panel.bottom + 40.0));
     let ticks = scale.ticks().into_iter().map(|tick| (scale.normalize(tick), format_compact(tick))).collect::<Vec<_>>();
     for (fraction, _) in &ticks {
-        page.line(&format!(
-            "<line class=\"grid\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"/>",
-            coord(panel.top),
-            coord(panel.bottom),
-            x = coord(panel.x(*fraction))
-        ));
+        let x = panel.x(*fraction);
+        write_line(page, "grid", (x, panel.top), (x, panel.bottom));
     }
     for (index, bar) in bars.iter().enumerate() {
         let top = panel.top + index as f64 * ROW_HEIGHT;
@@ -99,13 +95,8 @@ fn row(page: &mut HtmlPage, panel: Panel, scale: Scale, bar: &CpuBar<'_>, names:
             format_compact(*us)
         ));
     }
-    write_text(
-        page,
-        "value",
-        panel.x(scale.normalize(so_far)) + 5.0,
-        upper + 13.5,
-        &format!("{} us", format_compact(so_far)),
-    );
+    let end = panel.x(scale.normalize(so_far));
+    write_text(page, "value", end + 5.0, upper + 13.5, &format!("{} us", format_compact(so_far)));
 }
 
 fn color(index: usize) -> String {

@@ -1,7 +1,5 @@
 //! HTML building, escaping and number formatting.
 
-use std::fmt::Write as _;
-
 use quorate_report::escape::escape_output;
 
 /// A buffer in which an HTML report is built.
@@ -84,8 +82,7 @@ pub(super) fn escape(raw: &str) -> String {
 /// Formats an SVG coordinate with at most one decimal. Non-finite values become 0.
 pub(super) fn coord(value: f64) -> String {
     let value = if value.is_finite() { value } else { 0.0 };
-    let mut out = String::new();
-    write!(out, "{value:.1}").unwrap_or_default();
+    let out = format!("{value:.1}");
     match out.strip_suffix(".0") {
         Some("-0") => "0".to_owned(),
         Some(integer) => integer.to_owned(),

@@ -117,12 +117,7 @@ impl Panel {
     pub(super) fn y_axis(self, page: &mut HtmlPage, scale: Scale, label: &str, format: impl Fn(f64) -> String) {
         for value in scale.ticks() {
             let y = self.y(scale.normalize(value));
-            page.line(&format!(
-                "<line class=\"grid\" x1=\"{}\" x2=\"{}\" y1=\"{y1}\" y2=\"{y1}\"/>",
-                coord(self.left),
-                coord(self.right),
-                y1 = coord(y)
-            ));
+            write_line(page, "grid", (self.left, y), (self.right, y));
             write_text(page, "end", self.left - 6.0, y + 4.0, &format(value));
         }
         if !label.is_empty() {
@@ -132,20 +127,10 @@ impl Panel {
 
     /// Draws the horizontal axis with its ticks and labels.
     pub(super) fn x_axis(self, page: &mut HtmlPage, ticks: &[(f64, String)], label: &str) {
-        page.line(&format!(
-            "<line class=\"axis\" x1=\"{}\" x2=\"{}\" y1=\"{y}\" y2=\"{y}\"/>",
-            coord(self.left),
-            coord(self.right),
-            y = coord(self.bottom)
-        ));
+        write_line(page, "axis", (self.left, self.bottom), (self.right, self.bottom));
         for (fraction, name) in ticks {
             let x = self.x(*fraction);
-            page.line(&format!(
-                "<line class=\"axis\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"/>",
-                coord(self.bottom),
-                coord(self.bottom + 4.0),
-                x = coord(x)
-            ));
+            write_line(page, "axis", (x, self.bottom), (x, self.bottom + 4.0));
             write_text(page, "middle", x, self.bottom + 17.0, name);
         }
         write_text(page, "middle", f64::midpoint(self.left, self.right), self.bottom + 34.0, label);
@@ -164,6 +149,12 @@ impl Panel {
             points => page.line(&format!("<polyline class=\"line {class}\" points=\"{}\"/>", points.join(" "))),
         }
     }
+}
+
+/// Draws a straight line between two points. The CSS class determines its style.
+pub(super) fn write_line(page: &mut HtmlPage, class: &str, from: (f64, f64), to: (f64, f64)) {
+    let [x1, y1, x2, y2] = [from.0, from.1, to.0, to.1].map(coord);
+    page.line(&format!("<line class=\"{class}\" x1=\"{x1}\" x2=\"{x2}\" y1=\"{y1}\" y2=\"{y2}\"/>"));
 }
 
 /// Draws SVG text at the given coordinates. The CSS class determines its alignment.

@@ -1,7 +1,7 @@
 //! The timeline plot of a run: throughput, p99 latency and errors per second, with markers for injected faults.
 
-use super::markup::{HtmlPage, coord, format_compact, format_millis, legend_entry};
-use super::plot::{Panel, Scale, WIDTH, truncate_label, write_text};
+use super::markup::{HtmlPage, format_compact, format_millis, legend_entry};
+use super::plot::{Panel, Scale, WIDTH, truncate_label, write_line, write_text};
 use crate::report::{FaultEvent, RunReport, SecondStats};
 
 const LEFT: f64 = 52.0;
@@ -80,12 +80,7 @@ fn events(page: &mut HtmlPage, events: &[FaultEvent], span: f64, (top, bottom): 
         let x = panel.x(fraction);
         let line = (index as f64).min(EVENT_LINES_MAX as f64 - 1.0);
         let from = 8.0 + line * EVENT_LINE;
-        page.line(&format!(
-            "<line class=\"event\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"/>",
-            coord(from),
-            coord(bottom),
-            x = coord(x)
-        ));
+        write_line(page, "event", (x, from), (x, bottom));
         if index < EVENT_LINES_MAX {
             let name = format!("{} at {} s", event.description, format_compact(event.at));
             // Put the label on the side with enough space.

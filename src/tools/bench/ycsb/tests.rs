@@ -48,7 +48,7 @@ fn operation_indexes_match_and_workload_weights_sum_to_100() {
     for (index, kind) in OpKind::ALL.into_iter().enumerate() {
         assert_eq!(kind.index(), index);
     }
-    for workload in YcsbWorkload::ALL {
-        assert_eq!(workload.mix().total_weight(), 100, "{}", workload.name());
+    for letter in ["a", "b", "c", "d", "e", "F"] {
+        assert_eq!(YcsbWorkload::named(letter).unwrap().mix.total_weight(), 100, "{letter}");
     }
 }

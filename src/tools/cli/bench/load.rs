@@ -105,10 +105,10 @@ impl LoadArgs {
         let in_flight = in_flight.min(half).max(usize::from(self.processes).max(1));
         let settings = RunSettings {
             api: self.api,
-            mix: self.workload.map_or(self.mix, YcsbWorkload::mix),
-            keys: self.distribution.or(self.workload.map(YcsbWorkload::keys)).unwrap_or(KeyDistribution::Uniform),
+            mix: self.workload.map_or(self.mix, |ycsb| ycsb.mix),
+            keys: self.distribution.or(self.workload.map(|ycsb| ycsb.keys)).unwrap_or(KeyDistribution::Uniform),
             key_count: self.keys,
-            items_per_key: self.items_per_key.or(self.workload.map(YcsbWorkload::items_per_key)).unwrap_or(1),
+            items_per_key: self.items_per_key.or(self.workload.map(|ycsb| ycsb.items_per_key)).unwrap_or(1),
             value: self.value_size,
             pace,
             in_flight: self.in_flight.unwrap_or(in_flight),
@@ -136,8 +136,7 @@ fn parse_api(text: &str) -> Result<Api, String> {
 
 /// Parses the letter of a YCSB workload.
 fn parse_workload(text: &str) -> Result<YcsbWorkload, String> {
-    let found = YcsbWorkload::ALL.into_iter().find(|workload| workload.name().eq_ignore_ascii_case(text));
-    found.ok_or_else(|| "unknown YCSB workload; use a, b, c, d, e or f".to_owned())
+    YcsbWorkload::named(text).ok_or_else(|| "unknown YCSB workload; use a, b, c, d, e or f".to_owned())
 }
 
 /// Parses a key distribution such as `zipfian:0.99`.

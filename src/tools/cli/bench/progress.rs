@@ -62,10 +62,6 @@ const fn phase_label(phase: RunPhase) -> &'static str {
 fn format_second(second: &SecondStats) -> String {
     let SecondStats { operations, errors, p50_us, p99_us, .. } = second;
     let ms = |us: &u64| *us as f64 / 1000.0;
-    let errors = match errors {
-        0 => String::new(),
-        1 => ", 1 error".to_owned(),
-        count => format!(", {count} errors"),
-    };
+    let errors = if *errors == 0 { String::new() } else { format!(", {}", plural(errors, "error")) };
     format!("{operations}/s, p50 {:.2} ms, p99 {:.2} ms{errors}", ms(p50_us), ms(p99_us))
 }

@@ -27,13 +27,7 @@ const PERCENTILES: [(f64, &str); 5] = [(0.5, "p50"), (0.9, "p90"), (0.99, "p99")
 
 /// Formats every run of a benchmark report in detail, followed by the cluster, machine and build that produced it.
 pub(super) fn render(report: &Report) -> String {
-    let mut out = String::new();
-    for run in &report.runs {
-        out.push_str(&render_run(run));
-        out.push('\n');
-    }
-    out.push_str(&render_environment(report));
-    out
+    report.runs.iter().map(render_run).chain([render_environment(report)]).collect::<Vec<_>>().join("\n")
 }
 
 /// Formats each run second by second, with the injected faults and their recovery times.
@@ -86,7 +80,7 @@ pub(super) fn render_run_table(report: &Report) -> String {
     let header =
         ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client", "written"].map(str::to_owned);
     let rows = report.runs.iter().map(|run| {
-        let all = run.operations.get(ALL_OPERATIONS).cloned().unwrap_or_default();
+        let all = run.all().cloned().unwrap_or_default();
         let errors: u64 = all.errors.values().sum();
         let at = |quantile: f64| format_micros(all.latency.quantile(quantile));
         vec![
@@ -161,12 +155,8 @@ fn render_run(run: &RunReport) -> String {
 
 /// Returns a one-line summary of a run's throughput, errors and CPU time per operation.
 fn summary(run: &RunReport) -> String {
-    let errors: u64 = run.operations.get(ALL_OPERATIONS).map_or(0, |all| all.errors.values().sum());
-    let errors = match errors {
-        0 => "no errors".to_owned(),
-        1 => "1 error".to_owned(),
-        count => format!("{count} errors"),
-    };
+    let errors: u64 = run.all().map_or(0, |all| all.errors.values().sum());
+    let errors = if errors == 0 { "no errors".to_owned() } else { plural(errors, "error") };
     let servers = run.cpu_us(true);
     let client = run.cpu_us(false);
     let cost = match run.processes.iter().any(|process| process.is_server) {
@@ -210,7 +200,7 @@ fn percentiles(latency: &LatencyDistribution) -> Vec<String> {
 
 fn process_rows(run: &RunReport) -> Vec<Vec<String>> {
     let header = ["process", "", "CPU", "per operation", "memory", "peak"];
-    let count = run.operations.get(ALL_OPERATIONS).map_or(0, |all| all.count);
+    let count = run.all().map_or(0, |all| all.count);
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     for process in &run.processes {
         let share = process.cpu_us as f64 / 1e4 / run.seconds.max(0.001);
@@ -256,17 +246,10 @@ fn details(run: &RunReport) -> Vec<String> {
 
 /// Formats the cluster, machine and build that produced a report.
 pub(super) fn render_environment(report: &Report) -> String {
+    let Report { cluster, program, created_at, .. } = report;
     let MachineInfo { cpu, cores, memory_bytes, kernel } = &report.machine;
-    let mut out = String::new();
-    let lines = [
-        format!("cluster: {}", report.cluster),
-        format!("machine: {cpu}, {}, {}, {kernel}", plural(cores, "core"), mebibytes(*memory_bytes)),
-        format!("{}, {}", report.program, report.created_at),
-    ];
-    for line in lines {
-        writeln!(out, "{line}").expect("writing to a String cannot fail");
-    }
-    out
+    let machine = format!("{cpu}, {}, {}, {kernel}", plural(cores, "core"), mebibytes(*memory_bytes));
+    format!("cluster: {cluster}\nmachine: {machine}\n{program}, {created_at}\n")
 }
 
 /// Formats microseconds with three significant digits, in `us`, `ms` or `s`.
