@@ -31,15 +31,8 @@ pub(super) mod session;
 ///
 /// A principal is the name of a client certificate, token or key. It can use only the tables, buckets and DynamoDB
 /// tables that it has been granted. These commands require an administrator certificate.
-#[derive(Debug, Args)]
-pub(crate) struct AccessArgs {
-    #[command(subcommand)]
-    command: AccessCommand,
-}
-
-/// The subcommands of `quorate access`.
 #[derive(Debug, Subcommand)]
-enum AccessCommand {
+pub(crate) enum AccessCommand {
     /// Give a principal access to tables, buckets or DynamoDB tables.
     ///
     /// Replaces the level of an existing grant on the same resource. If several grants match a request, the highest
@@ -83,7 +76,7 @@ enum AccessCommand {
 
 /// The subcommands of `quorate access key`.
 #[derive(Debug, Subcommand)]
-enum KeyCommand {
+pub(crate) enum KeyCommand {
     /// Create an access key and print its secret, which is not shown again.
     ///
     /// With --access-key and --secret-file, adds that key instead of a random one. Repeating the command changes
@@ -102,7 +95,7 @@ enum KeyCommand {
 
 /// The subcommands of `quorate access token`.
 #[derive(Debug, Subcommand)]
-enum TokenCommand {
+pub(crate) enum TokenCommand {
     /// Create a token and print it. It cannot be shown again.
     Add {
         #[command(flatten)]
@@ -116,7 +109,7 @@ enum TokenCommand {
 
 /// The arguments for creating a credential.
 #[derive(Debug, Args)]
-struct AddArgs {
+pub(crate) struct AddArgs {
     /// Name of the principal whose grants apply.
     #[arg(value_parser = parse_named_principal)]
     principal: Principal,
@@ -178,7 +171,7 @@ pub(super) fn read_secret(path: &Path) -> anyhow::Result<AccessSecret> {
 
 /// The arguments for listing grants or credentials.
 #[derive(Debug, Args)]
-struct ListArgs {
+pub(crate) struct ListArgs {
     /// Show only the entries that apply to this principal.
     principal: Option<Principal>,
     /// Print one JSON line per entry.
@@ -190,7 +183,7 @@ struct ListArgs {
 
 /// The arguments for revoking a credential.
 #[derive(Debug, Args)]
-struct RevokeArgs {
+pub(crate) struct RevokeArgs {
     /// ID, as the list command shows it.
     id: String,
     #[command(flatten)]
@@ -212,9 +205,9 @@ fn parse_lifetime(text: &str) -> anyhow::Result<Duration> {
 ///
 /// # Errors
 /// Fails if no member accepts the request, or if a concurrent change supersedes this one.
-pub(crate) fn run(args: AccessArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+pub(crate) fn run(command: AccessCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     use CredentialKind::{Key, Token};
-    match args.command {
+    match command {
         AccessCommand::Grant { principal, level, patterns, member } => {
             session::run(&member, connector, async |session| {
                 set_level(session, &principal, &patterns, Some(level)).await

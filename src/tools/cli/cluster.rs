@@ -70,15 +70,8 @@ mod tokens;
 /// Create a cluster, change its members and follow rebalancing.
 ///
 /// Changes require an administrator certificate.
-#[derive(Debug, Args)]
-pub(crate) struct ClusterArgs {
-    #[command(subcommand)]
-    command: ClusterCommand,
-}
-
-/// The subcommands of `quorate cluster`.
 #[derive(Debug, Subcommand)]
-enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     Create(CreateArgs),
     Change(ChangeArgs),
     Settings(SettingsArgs),
@@ -118,7 +111,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 /// A member that lost its disk does not need this command, because it rejoins through its configured seeds. Listing
 /// only empty nodes always creates a new cluster.
 #[derive(Debug, Args)]
-struct CreateArgs {
+pub(crate) struct CreateArgs {
     /// Name and control address of each member, such as n1=kv1.example.org:7400 or n1=10.0.0.1:7400. It must be the
     /// address that the node advertises.
     #[arg(required = true, value_name = "NAME=ADDR")]
@@ -374,8 +367,8 @@ fn table_arguments(tables: &[TableRecord]) -> String {
 ///
 /// # Errors
 /// `create` fails without changing anything if a node does not respond or belongs to another cluster.
-pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let args = match args.command {
+pub(crate) fn run(command: ClusterCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let args = match command {
         ClusterCommand::Create(args) => args,
         ClusterCommand::Change(args) => return change::run(args, connector),
         ClusterCommand::Settings(args) => return args.run(connector),

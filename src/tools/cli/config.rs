@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use quorate_config::ServerConfig;
 use quorate_config::server::LoadedConfig;
 use quorate_pki::{CertTime, Credentials, Role};
@@ -19,15 +19,8 @@ use super::output;
 mod init;
 
 /// Create or check node configurations, or print the reference.
-#[derive(Debug, Args)]
-pub(crate) struct ConfigArgs {
-    #[command(subcommand)]
-    command: ConfigCommand,
-}
-
-/// The subcommands of `quorate config`.
 #[derive(Debug, Subcommand)]
-enum ConfigCommand {
+pub(crate) enum ConfigCommand {
     Init(init::InitArgs),
     /// Print a configuration with the description, limits and default of every field.
     Reference,
@@ -53,8 +46,8 @@ enum ConfigCommand {
 ///
 /// # Errors
 /// Returns the first error in the configuration.
-pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
-    match args.command {
+pub(crate) fn run(command: ConfigCommand) -> anyhow::Result<()> {
+    match command {
         ConfigCommand::Init(args) => output::print(args.run(Path::new(""), CertTime::now())?.as_bytes()),
         ConfigCommand::Reference => output::print(ServerConfig::reference().as_bytes()),
         ConfigCommand::Check { file, tls, show } => {

@@ -25,15 +25,8 @@ mod trim_stream;
 pub(crate) use table_client::ErrorResponse;
 
 /// Maintain the tables of the DynamoDB API.
-#[derive(Debug, Args)]
-pub(crate) struct DynamoDbArgs {
-    #[command(subcommand)]
-    command: DynamoDbCommand,
-}
-
-/// The subcommands of `quorate dynamodb`.
 #[derive(Debug, Subcommand)]
-enum DynamoDbCommand {
+pub(crate) enum DynamoDbCommand {
     Import(import::ImportArgs),
     Export(export::ExportArgs),
     Verify(VerifyArgs),
@@ -48,7 +41,7 @@ enum DynamoDbCommand {
 /// Requires an administrator certificate or an admin grant on dynamodb:*. The exit code is 1 if an entry was missing or
 /// an item cannot be decoded, 4 if the table does not exist, and 5 if some items could not be checked.
 #[derive(Debug, Args)]
-struct VerifyArgs {
+pub(crate) struct VerifyArgs {
     /// Name of the DynamoDB table.
     #[arg(value_name = "TABLE")]
     name: TableName,
@@ -60,8 +53,8 @@ struct VerifyArgs {
 }
 
 /// Runs `quorate dynamodb`.
-pub(crate) fn run(args: DynamoDbArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    match args.command {
+pub(crate) fn run(command: DynamoDbCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    match command {
         DynamoDbCommand::Import(args) => block_on(import::run(args)),
         DynamoDbCommand::Export(args) => block_on(export::run(args)),
         DynamoDbCommand::Verify(args) => verify(args, connector),

@@ -52,8 +52,7 @@ pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<Comma
         let get = if let Some(r) = args.r { get.r(r) } else { get };
         let get = if args.request.strict { get.strict() } else { get };
         Ok(get.send().await?)
-    });
-    let read = read?;
+    })?;
     if args.request.json {
         output::print_json(&output::versions_json(&read))?;
     } else {

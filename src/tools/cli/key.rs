@@ -17,15 +17,8 @@ use super::request::parse_timeout;
 mod report;
 
 /// Inspect the replicas of an item.
-#[derive(Debug, Args)]
-pub(crate) struct KeyArgs {
-    #[command(subcommand)]
-    command: KeyCommand,
-}
-
-/// The subcommands of `quorate key`.
 #[derive(Debug, Subcommand)]
-enum KeyCommand {
+pub(crate) enum KeyCommand {
     Inspect(InspectArgs),
 }
 
@@ -53,8 +46,8 @@ pub(crate) struct InspectArgs {
 }
 
 /// Runs `quorate key`.
-pub(crate) fn run(args: &KeyArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    match &args.command {
+pub(crate) fn run(command: &KeyCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    match command {
         KeyCommand::Inspect(args) => inspect(args, connector),
     }
 }

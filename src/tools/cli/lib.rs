@@ -114,28 +114,39 @@ enum Command {
     Watch(watch::WatchArgs),
     Keys(scan::KeysArgs),
     Scan(scan::ScanArgs),
-    Set(set::SetArgs),
-    Record(record::RecordArgs),
-    Row(row::RowArgs),
+    #[command(subcommand)]
+    Set(set::SetCommand),
+    #[command(subcommand)]
+    Record(record::RecordCommand),
+    #[command(subcommand)]
+    Row(row::RowCommand),
     Lock(lock::LockArgs),
-    Access(access::AccessArgs),
-    Quota(access::quota::QuotaArgs),
+    #[command(subcommand)]
+    Access(access::AccessCommand),
+    #[command(subcommand)]
+    Quota(access::quota::QuotaCommand),
     Delete(delete::DeleteArgs),
     Status(status::StatusArgs),
     Top(top::TopArgs),
     Trace(trace::TraceArgs),
-    Key(key::KeyArgs),
-    Bench(bench::BenchArgs),
-    Cluster(cluster::ClusterArgs),
-    Table(tables::TableArgs),
-    Dynamodb(dynamodb::DynamoDbArgs),
+    #[command(subcommand)]
+    Key(key::KeyCommand),
+    #[command(subcommand)]
+    Bench(bench::BenchCommand),
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    #[command(subcommand)]
+    Table(tables::TableCommand),
+    #[command(subcommand)]
+    Dynamodb(dynamodb::DynamoDbCommand),
     Compact(compact::CompactArgs),
     Audit(audit::AuditArgs),
     Backup(backup::BackupArgs),
     Import(import::ImportArgs),
     Export(export::ExportArgs),
     Cert(cert::CertArgs),
-    Config(config::ConfigArgs),
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
     Man(generate::ManArgs),
     Completions(generate::CompletionsArgs),
     Openapi(generate::OpenapiArgs),

@@ -15,15 +15,8 @@ use super::touch::ExpiryArgs;
 ///
 /// Concurrent updates to different attributes are merged, even across a network partition. If two updates change the
 /// same attribute, the later one wins. In a last-writer-wins table, only one of two concurrent updates is kept.
-#[derive(Debug, Args)]
-pub(crate) struct RecordArgs {
-    #[command(subcommand)]
-    command: RecordCommand,
-}
-
-/// The subcommands of `quorate record`.
 #[derive(Debug, Subcommand)]
-enum RecordCommand {
+pub(crate) enum RecordCommand {
     /// Print a record as NAME=VALUE or NAME:=JSON lines.
     ///
     /// The exit code is 4 if the record does not exist. --json also shows the expiry time.
@@ -40,7 +33,7 @@ enum RecordCommand {
 
 /// The arguments of `quorate record get`.
 #[derive(Debug, Args)]
-struct RecordGetArgs {
+pub(crate) struct RecordGetArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Read quorum (R), 1 to 7. Default: from the profile, then from the cluster.
@@ -52,7 +45,7 @@ struct RecordGetArgs {
 
 /// The arguments of `quorate record put` and `quorate record set`.
 #[derive(Debug, Args)]
-struct RecordSetArgs {
+pub(crate) struct RecordSetArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Attributes to write: NAME=VALUE for a string, or NAME:=JSON for any JSON value.
@@ -64,7 +57,7 @@ struct RecordSetArgs {
 
 /// The arguments of `quorate record unset`.
 #[derive(Debug, Args)]
-struct RecordUnsetArgs {
+pub(crate) struct RecordUnsetArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Names of the attributes to remove.
@@ -98,8 +91,8 @@ struct RecordJson {
 ///
 /// # Errors
 /// Fails if the address is invalid or the request fails.
-pub(crate) fn run(args: &RecordArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    match &args.command {
+pub(crate) fn run(command: &RecordCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    match command {
         RecordCommand::Get(args) => get(args, connector),
         RecordCommand::Put(args) => set(args, connector, true),
         RecordCommand::Set(args) => set(args, connector, false),
@@ -162,14 +155,13 @@ fn update(
     build: impl Fn(Record<'_>) -> Record<'_>,
 ) -> anyhow::Result<CommandOutcome> {
     let address = address.validate()?;
-    let written = connector.with_client(args.request.timeout, async |client| {
+    let (written, roster) = connector.with_client(args.request.timeout, async |client| {
         let record = build(client.record(address));
         let record = if let Some(w) = args.w { record.w(w) } else { record };
         let record = if let Some(ttl) = args.expiry.to_ttl() { record.ttl(ttl) } else { record };
         let record = if args.request.strict { record.strict() } else { record };
         Ok((record.send().await?, client.view().roster))
-    });
-    let (written, roster) = written?;
+    })?;
     // Reads merge the siblings of a record, so report a single version.
     let written = WriteResult { versions: 1, ..written };
     match args.request.json {

@@ -25,15 +25,8 @@ use super::scan::BoundsArgs;
 /// A row is identified by its key and a column by FAMILY:COLUMN. Each column keeps its newest versions. A family is
 /// created by the first write to it. Cells are written one at a time; use `quorate record` for fields that must change
 /// atomically.
-#[derive(Debug, Args)]
-pub(crate) struct RowArgs {
-    #[command(subcommand)]
-    command: RowCommand,
-}
-
-/// The subcommands of `quorate row`.
 #[derive(Debug, Subcommand)]
-enum RowCommand {
+pub(crate) enum RowCommand {
     /// Write cells of a row.
     Put(RowPutArgs),
     /// Print cells of a row.
@@ -64,7 +57,7 @@ struct RowKeyArgs {
 
 /// The arguments of `quorate row put`.
 #[derive(Debug, Args)]
-struct RowPutArgs {
+pub(crate) struct RowPutArgs {
     #[command(flatten)]
     row: RowKeyArgs,
     /// Cells to write.
@@ -110,7 +103,7 @@ struct CellSelectionArgs {
 
 /// The arguments of `quorate row get`.
 #[derive(Debug, Args)]
-struct RowGetArgs {
+pub(crate) struct RowGetArgs {
     #[command(flatten)]
     row: RowKeyArgs,
     #[command(flatten)]
@@ -126,7 +119,7 @@ struct RowGetArgs {
 
 /// The arguments of `quorate row scan`.
 #[derive(Debug, Args)]
-struct RowScanArgs {
+pub(crate) struct RowScanArgs {
     /// Prefix of the row keys, or '' for all rows.
     #[arg(value_name = "PREFIX", default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     key: String,
@@ -138,7 +131,7 @@ struct RowScanArgs {
 
 /// The arguments of `quorate row delete`.
 #[derive(Debug, Args)]
-struct RowDeleteArgs {
+pub(crate) struct RowDeleteArgs {
     #[command(flatten)]
     row: RowKeyArgs,
     /// Family or column to delete.
@@ -153,8 +146,8 @@ struct RowDeleteArgs {
 ///
 /// # Errors
 /// Fails if a row key or cell is invalid, or a request fails.
-pub(crate) fn run(args: &RowArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    match &args.command {
+pub(crate) fn run(command: &RowCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    match command {
         RowCommand::Put(args) => put(args, connector),
         RowCommand::Get(args) => get(args, connector),
         RowCommand::Scan(args) => scan(args, connector),
@@ -205,7 +198,7 @@ fn put(args: &RowPutArgs, connector: &Connector) -> anyhow::Result<CommandOutcom
         ColumnFamily::new(family, args.versions.unwrap_or(1)).map_err(|error| UsageError(error.to_string()))?;
         cells.push((family.to_owned(), column.to_owned(), value.to_owned()));
     }
-    let written = connector.with_client(args.request.timeout, async |client| {
+    let (written, roster) = connector.with_client(args.request.timeout, async |client| {
         let row = args.row.to_row(client)?;
         let mut written = Vec::new();
         let versions = match args.versions {
@@ -221,8 +214,7 @@ fn put(args: &RowPutArgs, connector: &Connector) -> anyhow::Result<CommandOutcom
             written.push(if args.request.strict { put.strict() } else { put }.send().await?);
         }
         Ok((written, client.view().roster))
-    });
-    let (written, roster) = written?;
+    })?;
     for written in written {
         // Reads return only the latest sibling of a cell, so report a single version.
         let written = WriteResult { versions: 1, ..written };
@@ -235,10 +227,9 @@ fn put(args: &RowPutArgs, connector: &Connector) -> anyhow::Result<CommandOutcom
 }
 
 fn get(args: &RowGetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let page = connector.with_client(args.select.request.timeout, async |client| {
+    let CellsPage { cells, next } = connector.with_client(args.select.request.timeout, async |client| {
         args.select.read(&args.row.to_row(client)?, args.limit, args.after.as_ref()).await
-    });
-    let CellsPage { cells, next } = page?;
+    })?;
     let next = next.map(|next| next.to_string());
     if args.select.request.json {
         output::print_json(&json!({ "cells": cells.iter().map(Cell::to_json).collect::<Vec<_>>(), "next": next }))?;
@@ -291,8 +282,7 @@ fn print_rows(rows: &[ScanRow], select: &CellSelectionArgs) -> anyhow::Result<()
 fn delete(args: &RowDeleteArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let deleted = connector.with_client(None, async |client| {
         Ok(args.row.to_row(client)?.delete(&parse_selection(args.columns.as_deref(), false)).await?)
-    });
-    let deleted = deleted?;
+    })?;
     output::print(format!("deleted {}\n", plural(deleted, "cell")).as_bytes())?;
     Ok(CommandOutcome::Success)
 }

@@ -15,15 +15,8 @@ use super::request::RequestArgs;
 /// Read and update sorted sets.
 ///
 /// A set holds distinct values under one key, in sorted order. Values that are added concurrently are all kept.
-#[derive(Debug, Args)]
-pub(crate) struct SetArgs {
-    #[command(subcommand)]
-    command: SetCommand,
-}
-
-/// The subcommands of `quorate set`.
 #[derive(Debug, Subcommand)]
-enum SetCommand {
+pub(crate) enum SetCommand {
     /// Add a value to a set, if it is not already present.
     Add(SetUpdateArgs),
     /// Remove a value from a set, if it is present.
@@ -47,7 +40,7 @@ struct SetKeyArgs {
 
 /// The arguments of `quorate set add` and `quorate set remove`.
 #[derive(Debug, Args)]
-struct SetUpdateArgs {
+pub(crate) struct SetUpdateArgs {
     #[command(flatten)]
     key: SetKeyArgs,
     /// Value to add or remove.
@@ -61,7 +54,7 @@ struct SetUpdateArgs {
 
 /// The arguments of `quorate set list`.
 #[derive(Debug, Args)]
-struct SetListArgs {
+pub(crate) struct SetListArgs {
     #[command(flatten)]
     key: SetKeyArgs,
     /// Maximum number of values.
@@ -80,8 +73,8 @@ struct SetListArgs {
 ///
 /// # Errors
 /// Fails if the key is invalid or a request fails.
-pub(crate) fn run(args: &SetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    match &args.command {
+pub(crate) fn run(command: &SetCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    match command {
         SetCommand::Add(args) => change(args, connector, "added", ValueSet::add),
         SetCommand::Remove(args) => change(args, connector, "removed", ValueSet::remove),
         SetCommand::List(args) => list(args, connector),
@@ -101,12 +94,11 @@ fn change(
     verb: &str,
     put: impl for<'a> Fn(&'a ValueSet, String) -> Put<'a>,
 ) -> anyhow::Result<CommandOutcome> {
-    let written = connector.with_client(args.request.timeout, async |client| {
+    let (written, roster) = connector.with_client(args.request.timeout, async |client| {
         let values = args.key.to_set(client)?;
         let put = args.write.apply(put(&values, args.value.clone()), args.request.strict);
         Ok((put.send().await?, client.view().roster))
-    });
-    let (written, roster) = written?;
+    })?;
     if args.request.json {
         output::print_json(&output::write_result_json(&written, &roster))?;
     } else {
@@ -117,7 +109,7 @@ fn change(
 }
 
 fn list(args: &SetListArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let found = connector.with_client(None, async |client| {
+    let (found, more) = connector.with_client(None, async |client| {
         let values = args.key.to_set(client)?;
         let mut found = Vec::new();
         let mut next = match &args.after {
@@ -129,8 +121,7 @@ fn list(args: &SetListArgs, connector: &Connector) -> anyhow::Result<CommandOutc
             next = values.next_match(value).await?;
         }
         Ok((found, next.is_some()))
-    });
-    let (found, more) = found?;
+    })?;
     output::print_lines(found.iter().map(|(value, _)| value), args.json.then_some("value"))?;
     if let Some((_, last)) = found.last().filter(|_| more) {
         output::print_stderr(&format!("more results: continue with --after {last}"));

@@ -42,15 +42,8 @@ const DEFAULT_STRIPES: u16 = 16;
 ///
 /// A table whose name ends in .cas is linearizable. It has no conflicts or rows, so its only setting is the TTL.
 /// A table with a name like pages~16 is ordered by key; see `quorate table create --help`.
-#[derive(Debug, Args)]
-pub(crate) struct TableArgs {
-    #[command(subcommand)]
-    command: TableCommand,
-}
-
-/// The subcommands of `quorate table`.
 #[derive(Debug, Subcommand)]
-enum TableCommand {
+pub(crate) enum TableCommand {
     Create(TableCreateArgs),
     Set(TableSetArgs),
     List(TableListArgs),
@@ -68,7 +61,7 @@ enum TableCommand {
 /// All requests must use the full name. Once pages~16 is created, a write that would start the table pages, pages~4 or
 /// pages.cas is refused.
 #[derive(Debug, Args)]
-struct TableCreateArgs {
+pub(crate) struct TableCreateArgs {
     /// Name of the table.
     #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
@@ -116,7 +109,7 @@ impl TableCreateArgs {
 /// discarded and prompts for confirmation. It then rewrites each affected item, which can override a concurrent write
 /// or delete of that item.
 #[derive(Debug, Args)]
-struct TableSetArgs {
+pub(crate) struct TableSetArgs {
     /// Name of the table.
     #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
@@ -136,7 +129,7 @@ struct TableSetArgs {
 /// of `DescribeTable`, which can be a day old. Buckets are shown as bucket:NAME, with the number and size of their
 /// objects at the last measurement.
 #[derive(Debug, Args)]
-struct TableListArgs {
+pub(crate) struct TableListArgs {
     /// Also list the internal tables of buckets and of the DynamoDB API.
     #[arg(long)]
     internal: bool,
@@ -153,7 +146,7 @@ struct TableListArgs {
 /// down cannot bring them back. Items that are written concurrently may remain; the command is safe to repeat. The
 /// table name can be reused.
 #[derive(Debug, Args)]
-struct TableDropArgs {
+pub(crate) struct TableDropArgs {
     /// Name of the table.
     #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
@@ -245,8 +238,8 @@ impl TableSettingsArgs {
 /// # Errors
 /// Fails if a request fails, `create` finds different settings, `set` finds no table, or a confirmation is needed
 /// without a terminal.
-pub(crate) fn run(args: &TableArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let member = match &args.command {
+pub(crate) fn run(command: &TableCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let member = match command {
         TableCommand::Create(args) => {
             args.check_stripes()?;
             args.requested.check_applies_to(&args.name)?;
@@ -261,7 +254,7 @@ pub(crate) fn run(args: &TableArgs, connector: &Connector) -> anyhow::Result<Com
         }
         TableCommand::List(TableListArgs { member, .. }) | TableCommand::Drop(TableDropArgs { member, .. }) => member,
     };
-    block_on(with_client(member.resolve_any_role(connector)?, async |client| match &args.command {
+    block_on(with_client(member.resolve_any_role(connector)?, async |client| match command {
         TableCommand::Create(args) => create(client, &args.name, &args.requested).await,
         TableCommand::Set(args) => set(client, &args.name, &args.requested, args.yes).await,
         TableCommand::List(args) => {

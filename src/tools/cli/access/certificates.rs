@@ -20,7 +20,7 @@ use crate::output;
 
 /// The subcommands of `quorate access cert`.
 #[derive(Debug, Subcommand)]
-pub(super) enum CertCommand {
+pub(crate) enum CertCommand {
     /// Revoke all certificates that were issued to an identity until now, and close their connections.
     ///
     /// This cannot be undone, but certificates that are issued later are valid. The command refuses to revoke the
@@ -38,7 +38,7 @@ pub(super) enum CertCommand {
 
 /// The arguments of `quorate access cert revoke`.
 #[derive(Debug, Args)]
-pub(super) struct RevokeArgs {
+pub(crate) struct RevokeArgs {
     /// Identity, as client/NAME, admin/NAME, node/NAME or node/ID.
     identity: String,
     /// Revoke only the certificates that were issued before the one in this file, such as after a renewal.

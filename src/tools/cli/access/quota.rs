@@ -18,15 +18,8 @@ use crate::text_table::TextTable;
 ///
 /// A storage quota limits the bytes in a table, bucket or DynamoDB table, before replication. A rate quota limits the
 /// requests per second of a principal, on all nodes together. These commands require an administrator certificate.
-#[derive(Debug, Args)]
-pub(crate) struct QuotaArgs {
-    #[command(subcommand)]
-    command: QuotaCommand,
-}
-
-/// The subcommands of `quorate quota`.
 #[derive(Debug, Subcommand)]
-enum QuotaCommand {
+pub(crate) enum QuotaCommand {
     /// Set or replace a quota.
     ///
     /// The table, bucket or principal need not exist yet. A storage quota below the usage deletes nothing, but refuses
@@ -57,7 +50,7 @@ enum QuotaCommand {
 
 /// The arguments of every subcommand.
 #[derive(Debug, Args)]
-struct CommonArgs {
+pub(crate) struct CommonArgs {
     /// Print one JSON line per quota.
     #[arg(long)]
     json: bool,
@@ -66,8 +59,8 @@ struct CommonArgs {
 }
 
 /// Runs `quorate quota`.
-pub(crate) fn run(args: QuotaArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    match args.command {
+pub(crate) fn run(command: QuotaCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    match command {
         QuotaCommand::Set { subject, limit, common } => {
             change(&subject, Some(parse_limit(&subject, &limit)?), common, connector)
         }

@@ -32,7 +32,7 @@ use super::target::{connect, query_cluster, start, until_interrupted};
 ///
 /// Exits with code 1 if any metric is worse in AFTER.
 #[derive(Debug, Args)]
-pub(super) struct CompareArgs {
+pub(crate) struct CompareArgs {
     /// The reference: a report written with --out, or a quorate executable.
     #[arg(value_name = "BEFORE")]
     before: PathBuf,

@@ -11,7 +11,7 @@ mod target;
 mod timeline;
 mod worker;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 
 use super::connection::Connector;
 use super::exit_code::CommandOutcome;
@@ -20,15 +20,8 @@ use super::exit_code::CommandOutcome;
 ///
 /// When the servers run on this machine, they compete with the load generator for CPU, so the results include the CPU
 /// time of each process.
-#[derive(Debug, Args)]
-pub(crate) struct BenchArgs {
-    #[command(subcommand)]
-    command: BenchCommand,
-}
-
-/// A subcommand of `quorate bench`.
 #[derive(Debug, Subcommand)]
-enum BenchCommand {
+pub(crate) enum BenchCommand {
     Run(Box<run::RunArgs>),
     Search(Box<search::SearchArgs>),
     Timeline(Box<timeline::TimelineArgs>),
@@ -40,8 +33,8 @@ enum BenchCommand {
 ///
 /// # Errors
 /// Fails if the client profile or the settings are invalid, or if the cluster does not respond.
-pub(crate) fn run(args: &BenchArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    match &args.command {
+pub(crate) fn run(command: &BenchCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    match command {
         BenchCommand::Run(args) => run::run(args, connector),
         BenchCommand::Search(args) => search::run(args, connector),
         BenchCommand::Timeline(args) => timeline::run(args),

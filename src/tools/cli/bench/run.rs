@@ -26,7 +26,7 @@ use super::target::{BenchTarget, TargetArgs};
 /// Exits with code 1 if the run is invalid: --verify found a wrong, stale or lost value, no request succeeded, or items
 /// had too many siblings without --blind.
 #[derive(Debug, Args)]
-pub(super) struct RunArgs {
+pub(crate) struct RunArgs {
     #[command(flatten)]
     load: LoadArgs,
     #[command(flatten)]

@@ -33,7 +33,7 @@ use super::target::{BenchTarget, TargetArgs};
     mut_arg("rate", |arg| arg.hide(true)),
     mut_arg("poisson", |arg| arg.hide(true))
 )]
-pub(super) struct SearchArgs {
+pub(crate) struct SearchArgs {
     /// Maximum acceptable 99th percentile latency.
     #[arg(long, value_name = "TIME", default_value = "5ms", value_parser = parse_duration)]
     p99: Duration,

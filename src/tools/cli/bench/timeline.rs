@@ -24,7 +24,7 @@ use super::target::{LocalClusterArgs, connect, local_target, start, until_interr
 /// was due during it.
 #[derive(Debug, Args)]
 #[command(mut_arg("duration", |arg| arg.default_value("60s")), mut_arg("rate", |arg| arg.default_value("2000")))]
-pub(super) struct TimelineArgs {
+pub(crate) struct TimelineArgs {
     /// Kill a node with SIGKILL at the given time, such as n2@20s. Each fault flag can be repeated.
     #[arg(long, value_name = "NODE@TIME")]
     kill: Vec<FaultTrigger>,

@@ -12,7 +12,7 @@ use super::super::request::parse_timeout;
 /// Generate load for a parent benchmark process, which sends instructions on standard input.
 #[derive(Debug, Args)]
 #[command(hide = true)]
-pub(super) struct WorkerArgs {
+pub(crate) struct WorkerArgs {
     /// Timeout of each request, as set by the parent process.
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,

@@ -42,7 +42,7 @@ type Reports = BTreeMap<NodeId, MemberReport>;
 /// The exit code is 1 if a member is down or still unverified. Run the command again if it then reports a loss too. An
 /// out node need not respond once its copies are rebuilt.
 #[derive(Debug, Args)]
-pub(super) struct AcceptLossArgs {
+pub(crate) struct AcceptLossArgs {
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,

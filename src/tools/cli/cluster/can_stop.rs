@@ -21,7 +21,7 @@ use crate::status::query_cluster;
 /// Nothing is changed or reserved, and any certificate suffices. The exit code is 0 if the nodes can be stopped, 1 if
 /// they cannot or that is unknown, and 2 if one is not a member.
 #[derive(Debug, Args)]
-pub(super) struct CanStopArgs {
+pub(crate) struct CanStopArgs {
     /// Names or IDs of the members.
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,

@@ -44,7 +44,7 @@ use super::{data_loss, desired, reachability, settings};
 /// Nothing is changed unless the nodes can reach each other. Members that are down, out or being removed are not
 /// checked, and --dead is checked only together with --add.
 #[derive(Debug, Args)]
-pub(super) struct ChangeArgs {
+pub(crate) struct ChangeArgs {
     #[command(flatten)]
     desired: DesiredChange,
     /// Apply the plan if it still produces this layout ID.
@@ -58,14 +58,14 @@ pub(super) struct ChangeArgs {
 ///
 /// No new partition moves start. Ownership changes that have already started are completed, which takes seconds.
 #[derive(Debug, Args)]
-pub(super) struct PauseArgs {
+pub(crate) struct PauseArgs {
     #[command(flatten)]
     member: MemberArgs,
 }
 
 /// Resume a paused rebalance.
 #[derive(Debug, Args)]
-pub(super) struct ResumeArgs {
+pub(crate) struct ResumeArgs {
     #[command(flatten)]
     member: MemberArgs,
 }
@@ -76,7 +76,7 @@ pub(super) struct ResumeArgs {
 /// added remain members without partitions. A change cannot be undone after a pause, resume, address change or
 /// automatic layout, or once a previous owner has been removed.
 #[derive(Debug, Args)]
-pub(super) struct UndoArgs {
+pub(crate) struct UndoArgs {
     #[command(flatten)]
     member: MemberArgs,
 }

@@ -32,7 +32,7 @@ use crate::output;
 /// Nothing is changed unless every member is running and upgraded. Requests are not interrupted. The command is safe to
 /// repeat, and completes an interrupted run.
 #[derive(Debug, Args)]
-pub(super) struct EnableFormatsArgs {
+pub(crate) struct EnableFormatsArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,

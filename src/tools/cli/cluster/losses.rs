@@ -31,7 +31,7 @@ use crate::output;
 /// The exit code is 1 if anything is lost, or if a member has not responded. An out node need not respond once its
 /// copies are rebuilt.
 #[derive(Debug, Args)]
-pub(super) struct LossesArgs {
+pub(crate) struct LossesArgs {
     /// Print JSON, with keys and sort keys in base64.
     #[arg(long)]
     json: bool,

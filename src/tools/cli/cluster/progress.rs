@@ -19,7 +19,7 @@ use super::members::Members;
 ///
 /// The exit code is 0 if the rebalance is complete, and 1 otherwise.
 #[derive(Debug, Args)]
-pub(super) struct ProgressArgs {
+pub(crate) struct ProgressArgs {
     /// Refresh until the rebalance is complete.
     #[arg(long, conflicts_with = "json")]
     watch: bool,

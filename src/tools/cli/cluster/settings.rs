@@ -33,7 +33,7 @@ use crate::text_table::TextTable;
 /// The source of a value is cluster if `quorate cluster set` has stored it, node for a node setting, and otherwise
 /// default. If the members differ, each value is listed with its members.
 #[derive(Debug, Args)]
-pub(super) struct SettingsArgs {
+pub(crate) struct SettingsArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -45,7 +45,7 @@ pub(super) struct SettingsArgs {
 ///
 /// A change that weakens a guarantee is refused without the flag that names its consequence.
 #[derive(Debug, Args)]
-pub(super) struct SetArgs {
+pub(crate) struct SetArgs {
     /// Setting and its value, or default: `read_quorum=3`, `write_quorum=majority`, `value_bytes_max=4MiB`,
     /// `purge_after=6h`, `table_quorum=strict`, `implicit_tables=off`, `backup_interval=5m` or `heal_after=never`.
     #[arg(required = true, value_name = "NAME=VALUE")]

@@ -27,7 +27,7 @@ use super::members::{ALL_MEMBERS_REMEDY, Members};
 /// leaked, for example with a disk or backup, rotate twice. All members must be reachable. The command is safe to
 /// repeat: it completes an interrupted rotation and then performs a new one.
 #[derive(Debug, Args)]
-pub(super) struct RotateTokensArgs {
+pub(crate) struct RotateTokensArgs {
     /// Control address of any member, such as 10.0.0.1:7400.
     #[arg(value_name = "ADDR")]
     member: HostPort,

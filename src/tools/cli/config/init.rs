@@ -35,7 +35,7 @@ const AWS_APIS: [(&str, u16); 2] = [("QUORATE_S3_LISTEN", 7490), ("QUORATE_DYNAM
 /// APIs, and replaces the other files, including the profiles of earlier applications. It contacts no node. Delete
 /// hosts/NAME after you have removed a node from the cluster.
 #[derive(Debug, Args)]
-pub(super) struct InitArgs {
+pub(crate) struct InitArgs {
     /// Name and control address of each node, as for `quorate cluster create`. A node with a host name listens on all
     /// of its IPv4 addresses.
     #[arg(required = true, value_name = "NAME=ADDR")]

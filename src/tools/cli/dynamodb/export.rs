@@ -52,7 +52,7 @@ const FILE_TIME_MIN: Duration = Duration::from_secs(1);
 /// variables as in `quorate backup`. The exit code is 4 if the table does not exist, and 6 if the export is complete
 /// but the table has changed. See src/docs/guide/migrating.md.
 #[derive(Debug, Args)]
-pub(super) struct ExportArgs {
+pub(crate) struct ExportArgs {
     /// Name of the DynamoDB table.
     table: TableName,
     /// Directory, or `s3://BUCKET/PREFIX` in an existing bucket.

@@ -45,7 +45,7 @@ const EXPIRY_TOLERANCE_MILLIS: u64 = 5_000;
 /// variables as in `quorate backup`. The exit code is 1 if the export is invalid or an item is refused, 4 if the table
 /// does not exist, and 6 if the comparison finds a difference. See src/docs/guide/migrating.md.
 #[derive(Debug, Args)]
-pub(super) struct ImportArgs {
+pub(crate) struct ImportArgs {
     /// Name of the DynamoDB table.
     table: TableName,
     /// Directory or `s3://BUCKET/PREFIX` that has manifest-summary.json, or one export in `AWSDynamoDB`.

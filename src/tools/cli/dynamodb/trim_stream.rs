@@ -20,7 +20,7 @@ use crate::output;
 /// Requires an administrator certificate or an admin grant on dynamodb:*. The exit code is 4 if there is no such
 /// stream, and 5 if the cluster was unavailable.
 #[derive(Debug, Args)]
-pub(super) struct TrimStreamArgs {
+pub(crate) struct TrimStreamArgs {
     /// Name of the DynamoDB table.
     #[arg(value_name = "TABLE")]
     name: TableName,
