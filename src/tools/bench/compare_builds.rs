@@ -43,9 +43,6 @@ pub fn put_settings(value_bytes: usize, key_count: u64, in_flight: usize) -> Run
 /// alternately. Each returned pair holds one report per cluster, in the order of `clusters`.
 ///
 /// Must be awaited on the clients' `current_thread` runtime. `on_progress` receives the number of completed rounds.
-///
-/// # Errors
-/// Fails if either cluster does not respond.
 pub async fn run_interleaved(
     puts: &RunSettings,
     rounds: u32,

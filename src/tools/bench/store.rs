@@ -162,9 +162,6 @@ impl Store {
     }
 
     /// Returns a store that uses an API over HTTP. It connects on demand.
-    ///
-    /// # Errors
-    /// Fails if a URL is invalid or the certificates cannot be read.
     pub fn web(endpoints: &Endpoints) -> Result<Self, LoadError> {
         let client = Rc::new(WebClient::new(endpoints)?);
         Ok(Self(match endpoints.authentication {
@@ -186,9 +183,6 @@ impl Store {
     ///
     /// A DynamoDB table or a bucket does if a benchmark created it. A native table is not created explicitly, so it
     /// does if its first keys are those of a benchmark, or if it has neither keys nor settings.
-    ///
-    /// # Errors
-    /// Fails if a request does.
     pub async fn create_table(&self, table: &str) -> Result<bool, LoadError> {
         let table =
             TableName::new(Bytes::copy_from_slice(table.as_bytes())).map_err(crate::error::SettingsError::from)?;

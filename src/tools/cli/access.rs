@@ -202,9 +202,6 @@ fn parse_lifetime(text: &str) -> anyhow::Result<Duration> {
 }
 
 /// Runs `quorate access`.
-///
-/// # Errors
-/// Fails if no member accepts the request, or if a concurrent change supersedes this one.
 pub(crate) fn run(command: AccessCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     use CredentialKind::{Key, Token};
     match command {

@@ -61,9 +61,6 @@ fn parse_since(text: &str) -> Result<Since, &'static str> {
 }
 
 /// Runs `quorate audit`.
-///
-/// # Errors
-/// Fails without an administrator certificate, or if the audit table cannot be read.
 pub(crate) fn run(args: &AuditArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let options = args.member.resolve(connector)?;
     let print = |line: &AuditLine| output::print(if args.json { line.to_json() } else { line.to_text() }.as_bytes());

@@ -43,9 +43,6 @@ pub(crate) enum ConfigCommand {
 }
 
 /// Runs `quorate config`.
-///
-/// # Errors
-/// Returns the first error in the configuration.
 pub(crate) fn run(command: ConfigCommand) -> anyhow::Result<()> {
     match command {
         ConfigCommand::Init(args) => output::print(args.run(Path::new(""), CertTime::now())?.as_bytes()),

@@ -35,9 +35,6 @@ pub(crate) struct CompletionsArgs {
 pub(crate) struct OpenapiArgs {}
 
 /// Writes the man pages of all commands.
-///
-/// # Errors
-/// Fails if the output directory cannot be written.
 pub(crate) fn write_man(args: &ManArgs, command: Command) -> anyhow::Result<()> {
     let dir = &args.dir;
     let write_error = || format!("cannot write man pages to {}", dir.display());
@@ -56,9 +53,6 @@ fn write_pages(command: &Command, dir: &Path) -> io::Result<()> {
 }
 
 /// Prints the completion script for a shell.
-///
-/// # Errors
-/// Fails if standard output cannot be written.
 pub(crate) fn print_completions(args: &CompletionsArgs, mut command: Command) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "quorate", &mut script);
@@ -66,9 +60,6 @@ pub(crate) fn print_completions(args: &CompletionsArgs, mut command: Command) ->
 }
 
 /// Prints the `OpenAPI` document of the HTTP API.
-///
-/// # Errors
-/// Fails if standard output cannot be written.
 pub(crate) fn print_openapi(_: &OpenapiArgs) -> anyhow::Result<()> {
     output::print(openapi::document().as_bytes())
 }

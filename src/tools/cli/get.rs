@@ -41,9 +41,6 @@ pub(crate) struct GetArgs {
 }
 
 /// Runs `quorate get`.
-///
-/// # Errors
-/// Fails if the address is invalid or the read fails.
 pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
     let label = format!("{address:?}");

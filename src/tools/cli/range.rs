@@ -58,9 +58,6 @@ fn limit_parser() -> clap::builder::RangedI64ValueParser<u16> {
 }
 
 /// Runs `quorate range`.
-///
-/// # Errors
-/// Fails if a key is invalid or a read fails.
 pub(crate) fn run(args: &RangeArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let first = args.address(args.prefix.as_ref().or(args.from.as_ref()))?;
     let until = args.until.as_ref().map(|until| args.address(Some(until))).transpose()?;

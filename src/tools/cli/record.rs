@@ -88,9 +88,6 @@ struct RecordJson {
 }
 
 /// Runs `quorate record`.
-///
-/// # Errors
-/// Fails if the address is invalid or the request fails.
 pub(crate) fn run(command: &RecordCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match command {
         RecordCommand::Get(args) => get(args, connector),

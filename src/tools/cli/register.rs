@@ -100,9 +100,6 @@ pub(crate) struct ResolveArgs {
 }
 
 /// Runs `quorate add`.
-///
-/// # Errors
-/// Fails unless the addition is known to have been applied.
 pub(crate) fn add(args: &AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
     let min = args.min.unwrap_or(i64::MIN);
@@ -128,9 +125,6 @@ pub(crate) fn add(args: &AddArgs, connector: &Connector) -> anyhow::Result<Comma
 }
 
 /// Runs `quorate resolve`.
-///
-/// # Errors
-/// Fails if the outcome is still unknown.
 pub(crate) fn resolve(args: &ResolveArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
     let Decision { outcome, revision, write_id, .. } = connector.with_client(args.timeout, async |client| {

@@ -143,9 +143,6 @@ pub(crate) struct RowDeleteArgs {
 }
 
 /// Runs `quorate row`.
-///
-/// # Errors
-/// Fails if a row key or cell is invalid, or a request fails.
 pub(crate) fn run(command: &RowCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match command {
         RowCommand::Put(args) => put(args, connector),

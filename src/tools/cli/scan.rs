@@ -169,9 +169,6 @@ impl PageReader {
 }
 
 /// Runs `quorate keys`.
-///
-/// # Errors
-/// Fails if the bounds are invalid, the cluster is unreachable or the scan fails.
 pub(crate) fn keys(args: &KeysArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let mut reader = args.bounds.validate(&args.prefix)?;
     connector.with_client(None, async move |client| {
@@ -183,9 +180,6 @@ pub(crate) fn keys(args: &KeysArgs, connector: &Connector) -> anyhow::Result<Com
 }
 
 /// Runs `quorate scan`.
-///
-/// # Errors
-/// Fails if the bounds are invalid, the cluster is unreachable or the scan fails.
 pub(crate) fn items(args: &ScanArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let mut reader = args.bounds.validate(&args.prefix)?.with_quorum(args.r, &args.request);
     connector.with_client(args.request.timeout, async move |client| {

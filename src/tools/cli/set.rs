@@ -70,9 +70,6 @@ pub(crate) struct SetListArgs {
 }
 
 /// Runs `quorate set`.
-///
-/// # Errors
-/// Fails if the key is invalid or a request fails.
 pub(crate) fn run(command: &SetCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match command {
         SetCommand::Add(args) => change(args, connector, "added", ValueSet::add),

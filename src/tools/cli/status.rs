@@ -67,9 +67,6 @@ pub(crate) struct StatusArgs {
 }
 
 /// Runs `quorate status`.
-///
-/// # Errors
-/// Fails if the client profile cannot be loaded.
 pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let options = connector.options(None)?;
     let timeout = args.timeout.unwrap_or(NODE_TIMEOUT);

@@ -234,10 +234,6 @@ impl TableSettingsArgs {
 }
 
 /// Runs `quorate table`.
-///
-/// # Errors
-/// Fails if a request fails, `create` finds different settings, `set` finds no table, or a confirmation is needed
-/// without a terminal.
 pub(crate) fn run(command: &TableCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let member = match command {
         TableCommand::Create(args) => {

@@ -57,9 +57,6 @@ fn parse_ttl_or_never(text: &str) -> Result<Ttl, String> {
 }
 
 /// Runs `quorate touch`.
-///
-/// # Errors
-/// Fails if no expiry is given, the address is invalid or the request fails.
 pub(crate) fn run(args: &TouchArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let ttl = args.expiry.to_ttl().ok_or_else(|| UsageError("no expiry; pass --ttl or --expires-at".to_owned()))?;
     let address = args.address.validate()?;

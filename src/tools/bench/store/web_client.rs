@@ -67,9 +67,6 @@ impl fmt::Debug for Authentication {
 
 impl Endpoints {
     /// Returns the host and port of each URL.
-    ///
-    /// # Errors
-    /// Fails if a URL is invalid.
     pub fn addresses(&self) -> Result<Vec<HostPort>, SettingsError> {
         self.urls.iter().map(|url| Ok(Server::parse(url)?.address)).collect()
     }

@@ -58,9 +58,6 @@ pub(crate) struct CompareArgs {
 }
 
 /// Runs `quorate bench compare`.
-///
-/// # Errors
-/// Fails unless the arguments are two valid reports or two executables that can run a cluster.
 pub(super) fn run(args: &CompareArgs) -> anyhow::Result<CommandOutcome> {
     let comparison = match (is_executable(&args.before), is_executable(&args.after)) {
         (true, true) => Comparison::from_pairs(&block_on(until_interrupted(args.run_interleaved()))?),

@@ -30,9 +30,6 @@ pub(crate) enum BenchCommand {
 }
 
 /// Runs a `quorate bench` subcommand.
-///
-/// # Errors
-/// Fails if the client profile or the settings are invalid, or if the cluster does not respond.
 pub(crate) fn run(command: &BenchCommand, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match command {
         BenchCommand::Run(args) => run::run(args, connector),

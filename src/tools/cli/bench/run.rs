@@ -42,9 +42,6 @@ pub(crate) struct RunArgs {
 }
 
 /// Runs `quorate bench run`.
-///
-/// # Errors
-/// Fails if the settings are invalid (before connecting), the cluster does not respond, or a file cannot be written.
 pub(super) fn run(args: &RunArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let settings = args.load.to_settings()?;
     args.target.check(settings.api)?;

@@ -52,9 +52,6 @@ pub(crate) struct SearchArgs {
 }
 
 /// Runs `quorate bench search`.
-///
-/// # Errors
-/// Fails if the settings are invalid (before connecting), the cluster does not respond, or a file cannot be written.
 pub(super) fn run(args: &SearchArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let settings = args.to_settings()?;
     args.target.check(settings.api)?;

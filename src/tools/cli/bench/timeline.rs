@@ -46,10 +46,6 @@ pub(crate) struct TimelineArgs {
 }
 
 /// Runs `quorate bench timeline`.
-///
-/// # Errors
-/// Fails if the faults are invalid (before starting anything), the local cluster cannot be started, or a file cannot be
-/// written.
 pub(super) fn run(args: &TimelineArgs) -> anyhow::Result<CommandOutcome> {
     let settings = args.load.to_settings()?;
     let options = args.cluster.options(settings.api);
