@@ -1,20 +1,5 @@
 //! The query parameters and custom headers that each kind of request accepts.
 //!
-//! | Name | Applies to | Meaning |
-//! |---|---|---|
-//! | `r` | reads | Number of replicas that must reply, 1 to N |
-//! | `w` | writes | Number of copies that must be stored, 1 to N |
-//! | `quorum` | both | `sloppy` (default) or `strict` |
-//! | `sibling` | PUT | If `true`, add the value as a sibling and replace nothing |
-//! | `ttl_ms` | PUT, PATCH | Time to live, 1 ms to ten years |
-//! | `expires_at` | PUT, PATCH | Instead of `ttl_ms`: the expiry time, or `never` |
-//! | `add`, `min`, `max` | POST | The number to add to a counter, and the bounds of the sum |
-//! | `resolve` | POST | The ID of the write to settle |
-//! | `timeout_ms` | all | Request timeout, 1 to 60,000 |
-//! | `Quorate-Context` | writes | The versions to replace; by default, those that a quorum read finds |
-//! | `Quorate-Write-Id` | writes | The client's ID for the write: 32 hexadecimal digits |
-//! | `Quorate-Attempt` | writes with an ID | The number of the attempt; only 1 is a first attempt |
-//!
 //! Both the query parsers and the `OpenAPI` document use these tables, so every accepted parameter is documented.
 //! Unknown parameters are rejected, because a user who writes `?timeout=50` expects it to have an effect.
 

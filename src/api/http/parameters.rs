@@ -15,47 +15,11 @@ use quorate_protocol::version::CausalContext;
 use quorate_protocol::wire::FailureCode;
 
 use crate::error::{ApiError, bad_input};
-use crate::parameter_names;
 use crate::parameter_names::{QuerySpec, decode, truncate};
 use crate::path::parse_address;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
 use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
 use crate::routes::Route;
-
-/// The kind of a single-item request, which determines the query parameters that it accepts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RequestKind {
-    /// A read, with the quorum parameter `r`.
-    Read,
-    /// A put, with the quorum parameter `w`.
-    Write,
-    /// A delete, with the quorum parameter `w`.
-    Delete,
-    /// An update of an item's named attributes, with the quorum parameter `w`.
-    Update,
-    /// A change of an item's expiry, with the quorum parameter `w`.
-    Touch,
-}
-
-impl RequestKind {
-    const fn quorum_param(self) -> &'static str {
-        match self {
-            Self::Read => "r",
-            Self::Write | Self::Delete | Self::Update | Self::Touch => "w",
-        }
-    }
-
-    /// Returns the query parameters that this kind of request accepts.
-    pub(crate) const fn query(self) -> &'static QuerySpec {
-        match self {
-            Self::Read => &parameter_names::READ,
-            Self::Write => &parameter_names::WRITE,
-            Self::Delete => &parameter_names::DELETE,
-            Self::Update => &parameter_names::RECORD_UPDATE,
-            Self::Touch => &parameter_names::TOUCH,
-        }
-    }
-}
 
 /// The validated query parameters of a single-item request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,17 +35,17 @@ pub(crate) struct QueryParams {
 
 impl QueryParams {
     /// Parses a query string (the part of the URL after `?`). `timeout` is the default for `timeout_ms`.
-    pub(crate) fn parse(query: Option<&str>, kind: RequestKind, timeout: Duration) -> Result<Self, ApiError> {
+    pub(crate) fn parse(query: Option<&str>, spec: &QuerySpec, timeout: Duration) -> Result<Self, ApiError> {
         let mut params = Self { consistency: Consistency::sloppy(0), timeout, sibling: false, ttl: None };
-        for (name, value) in kind.query().parse(query)? {
+        for (name, value) in spec.parse(query)? {
             let value = decode(value)?;
             match name {
-                "r" | "w" => params.consistency.required = parse_quorum(kind, &value)?,
+                "r" | "w" => params.consistency.required = parse_quorum(name, &value)?,
                 "quorum" => params.consistency.strictness = parse_strictness(&value)?,
                 "timeout_ms" => params.timeout = parse_timeout(&value)?,
                 "sibling" => params.sibling = parse_bool(name, &value)?,
                 "ttl_ms" | "expires_at" => set_expiry(&mut params.ttl, name, &value)?,
-                unknown => return Err(kind.query().unknown_param(unknown)),
+                unknown => return Err(spec.unknown_param(unknown)),
             }
         }
         Ok(params)
@@ -101,14 +65,9 @@ pub(crate) fn check_table_options(table: &TableName, spec: &QuerySpec, query: Op
     Ok(())
 }
 
-pub(crate) fn parse_quorum(kind: RequestKind, value: &str) -> Result<u8, ApiError> {
-    let name = kind.quorum_param();
-    let minimum_text = match kind {
-        RequestKind::Read => "a read needs at least 1 replica",
-        RequestKind::Write | RequestKind::Delete | RequestKind::Update | RequestKind::Touch => {
-            "a write needs at least 1 copy"
-        }
-    };
+/// Parses the value of the parameter `name`, which is `r` or `w`.
+pub(crate) fn parse_quorum(name: &str, value: &str) -> Result<u8, ApiError> {
+    let minimum_text = if name == "r" { "a read needs at least 1 replica" } else { "a write needs at least 1 copy" };
     match value.parse::<u8>() {
         Ok(0) => Err(bad_input(format!("{name} = 0 is out of range; {minimum_text}"))),
         // The node rejects values between the cluster's actual N and `REPLICAS_MAX`.
@@ -137,11 +96,11 @@ pub(crate) fn parse_bool(name: &str, value: &str) -> Result<bool, ApiError> {
     }
 }
 
-/// Parses the page size parameter `limit`, which must be from 1 to `max`.
-pub(crate) fn parse_limit(value: &str, max: u16) -> Result<u16, ApiError> {
+/// Parses a parameter such as the page size `limit`, which must be from 1 to `max`.
+pub(crate) fn parse_count(name: &str, value: &str, max: u16) -> Result<u16, ApiError> {
     match value.parse::<u16>() {
-        Ok(limit) if (1..=max).contains(&limit) => Ok(limit),
-        _ => Err(bad_input(format!("limit = {:?} is out of range; use 1 to {max}", truncate(value)))),
+        Ok(count) if (1..=max).contains(&count) => Ok(count),
+        _ => Err(bad_input(format!("{name} = {:?} is out of range; use 1 to {max}", truncate(value)))),
     }
 }
 

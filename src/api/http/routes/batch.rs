@@ -60,8 +60,7 @@ use crate::access::{admit_operation, client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, ErrorJson, bad_input};
 use crate::parameter_names::decode;
 use crate::parameters::{
-    RequestKind, attempt_header, numbered_attempt, parse_quorum, parse_strictness, parse_timeout, parse_token,
-    set_expiry,
+    attempt_header, numbered_attempt, parse_quorum, parse_strictness, parse_timeout, parse_token, set_expiry,
 };
 use crate::reply::{VersionsJson, WriteResultJson, page_response, response_bytes};
 use crate::state::AppState;
@@ -480,7 +479,7 @@ impl OperationFields<'_> {
                 "value, context, write_id, sibling, an expiry and w apply only to writes; a get accepts r and quorum",
             ));
         }
-        let r = self.r.map_or(Ok(0), |r| parse_quorum(RequestKind::Read, &r.to_string()))?;
+        let r = self.r.map_or(Ok(0), |r| parse_quorum("r", &r.to_string()))?;
         Ok(GetRequest { address, consistency: Consistency { required: r, strictness: self.strictness()? } })
     }
 
@@ -517,7 +516,7 @@ impl OperationFields<'_> {
     }
 
     fn write_quorum(&self) -> Result<u8, ApiError> {
-        self.w.map_or(Ok(0), |w| parse_quorum(RequestKind::Write, &w.to_string()))
+        self.w.map_or(Ok(0), |w| parse_quorum("w", &w.to_string()))
     }
 
     fn ttl(&self) -> Result<Option<Ttl>, ApiError> {

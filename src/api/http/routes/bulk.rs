@@ -28,7 +28,7 @@ use super::Route;
 use crate::access::client_identity;
 use crate::error::{ApiError, bad_input};
 use crate::parameter_names::{KEY_DELETE, QuerySpec, decode};
-use crate::parameters::{RequestKind, check_table_options, parse_bool, parse_quorum, parse_strictness, parse_timeout};
+use crate::parameters::{check_table_options, parse_bool, parse_quorum, parse_strictness, parse_timeout};
 use crate::state::AppState;
 use crate::{path, response};
 
@@ -115,7 +115,7 @@ impl BulkParams {
             match name {
                 "after" => params.after = Some(value.parse()?),
                 "discard_siblings" => params.discard_siblings = parse_bool(name, &value)?,
-                "w" => params.quorum.w = parse_quorum(RequestKind::Delete, &value)?,
+                "w" => params.quorum.w = parse_quorum(name, &value)?,
                 "quorum" => params.quorum.strictness = parse_strictness(&value)?,
                 "timeout_ms" => params.timeout = parse_timeout(&value)?,
                 unknown => return Err(spec.unknown_param(unknown)),

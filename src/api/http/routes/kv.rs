@@ -31,7 +31,8 @@ use quorate_protocol::wire::{GetReply, GetRequest, PutRequest, WriteMode};
 use super::{Route, register, touch};
 use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, bad_input};
-use crate::parameters::{QueryParams, RequestKind, attempt_header, context_header, wants_json, write_id_header};
+use crate::parameter_names::{DELETE, READ, WRITE};
+use crate::parameters::{QueryParams, attempt_header, context_header, wants_json, write_id_header};
 use crate::response::WRITE_ID;
 use crate::state::AppState;
 use crate::{path, reply};
@@ -53,7 +54,7 @@ async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     if address.table().is_linearizable() {
         return Box::pin(register::read(state, parts, address)).await;
     }
-    let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
+    let parameters = QueryParams::parse(parts.uri.query(), &READ, state.request_timeout)?;
     let client = client_identity(parts)?;
     let request = GetRequest { address, consistency: parameters.consistency };
     let reply = state.shards.get(client, &request, parameters.timeout).await?;
@@ -88,8 +89,8 @@ async fn write_with_id(
     write_id: WriteId,
 ) -> Result<Response, ApiError> {
     let is_delete = parts.method == Method::DELETE;
-    let kind = if is_delete { RequestKind::Delete } else { RequestKind::Write };
-    let parameters = QueryParams::parse(parts.uri.query(), kind, state.request_timeout)?;
+    let spec = if is_delete { &DELETE } else { &WRITE };
+    let parameters = QueryParams::parse(parts.uri.query(), spec, state.request_timeout)?;
     let token = context_header(&parts.headers)?;
     let mode = write_mode(is_delete, token.is_empty(), parameters.sibling)?;
     let expires_at = expiry_from_ttl(state, is_delete, parameters.ttl)?;

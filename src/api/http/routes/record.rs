@@ -31,8 +31,8 @@ use super::Route;
 use super::kv::write_id_or_new;
 use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, bad_input};
-use crate::parameter_names::truncate;
-use crate::parameters::{QueryParams, RequestKind, supplied_id};
+use crate::parameter_names::{READ, RECORD_UPDATE, truncate};
+use crate::parameters::{QueryParams, supplied_id};
 use crate::state::AppState;
 use crate::{path, reply};
 
@@ -67,7 +67,7 @@ pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Res
 async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
     address.table().require_ordinary("records")?;
-    let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
+    let parameters = QueryParams::parse(parts.uri.query(), &READ, state.request_timeout)?;
     let client = client_identity(parts)?;
     let request = GetRequest { address, consistency: parameters.consistency };
     let reply = state.shards.get(client, &request, parameters.timeout).await?;
@@ -86,7 +86,7 @@ async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, 
 async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: WriteId) -> Result<Response, ApiError> {
     let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
     address.table().require_ordinary("records")?;
-    let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Update, state.request_timeout)?;
+    let parameters = QueryParams::parse(parts.uri.query(), &RECORD_UPDATE, state.request_timeout)?;
     let client = client_identity(parts)?;
     // Allow for whitespace and escapes, which are not stored.
     let limit = 2 * state.backend.value_bytes_max();

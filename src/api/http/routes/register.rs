@@ -28,10 +28,8 @@ use serde::Serialize;
 use super::kv::{expiry_from_ttl, item_response, read_value};
 use crate::access::client_identity;
 use crate::error::{ApiError, ErrorBody, ErrorJson, bad_input};
-use crate::parameter_names::{ITEM_POST, decode, truncate};
-use crate::parameters::{
-    QueryParams, RequestKind, check_table_options, context_header, parse_timeout, parse_ttl, supplied_id,
-};
+use crate::parameter_names::{DELETE, ITEM_POST, QuerySpec, READ, WRITE, decode, truncate};
+use crate::parameters::{QueryParams, check_table_options, context_header, parse_timeout, parse_ttl, supplied_id};
 use crate::path;
 use crate::preconditions::Preconditions;
 use crate::reply::{WriteResultJson, page_response, response_bytes};
@@ -70,7 +68,7 @@ impl ResolutionJson {
 
 /// Handles GET and HEAD.
 pub(super) async fn read(state: &AppState, parts: &Parts, address: Address) -> Result<Response, ApiError> {
-    let timeout = parse_query(state, parts, &address, RequestKind::Read)?.timeout;
+    let timeout = parse_query(state, parts, &address, &READ)?.timeout;
     let preconditions = Preconditions::parse(&parts.headers)?;
     let store = state.store(client_identity(parts)?, timeout);
     let item = store.get(GetRequest { address, consistency: Consistency::strict(0) }).await?;
@@ -92,8 +90,8 @@ pub(super) async fn read(state: &AppState, parts: &Parts, address: Address) -> R
 /// Handles PUT and DELETE.
 pub(super) async fn write(state: &AppState, parts: &Parts, address: Address, body: Body) -> Result<Response, ApiError> {
     let is_delete = parts.method == Method::DELETE;
-    let kind = if is_delete { RequestKind::Delete } else { RequestKind::Write };
-    let QueryParams { ttl, timeout, .. } = parse_query(state, parts, &address, kind)?;
+    let spec = if is_delete { &DELETE } else { &WRITE };
+    let QueryParams { ttl, timeout, .. } = parse_query(state, parts, &address, spec)?;
     let expires_at = expiry_from_ttl(state, is_delete, ttl)?;
     let buffered = read_value(state, parts, body).await?;
     let change = match is_delete {
@@ -258,9 +256,9 @@ fn condition_failed(
     Ok(response)
 }
 
-fn parse_query(state: &AppState, parts: &Parts, address: &Address, kind: RequestKind) -> Result<QueryParams, ApiError> {
-    check_table_options(address.table(), kind.query(), parts.uri.query())?;
-    QueryParams::parse(parts.uri.query(), kind, state.request_timeout)
+fn parse_query(state: &AppState, parts: &Parts, address: &Address, spec: &QuerySpec) -> Result<QueryParams, ApiError> {
+    check_table_options(address.table(), spec, parts.uri.query())?;
+    QueryParams::parse(parts.uri.query(), spec, state.request_timeout)
 }
 
 fn parse_integer(name: &str, value: &str) -> Result<i64, ApiError> {

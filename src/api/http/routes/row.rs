@@ -34,8 +34,8 @@ use super::Route;
 use super::kv::write_id_or_new;
 use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, bad_input};
-use crate::parameter_names::{decode, truncate};
-use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, set_expiry, supplied_id};
+use crate::parameter_names::decode;
+use crate::parameters::{parse_count, parse_quorum, parse_strictness, parse_timeout, set_expiry, supplied_id};
 use crate::state::AppState;
 use crate::{parameter_names, path, reply, response};
 
@@ -186,15 +186,13 @@ impl RowParams {
         for (name, value) in query.parse(parts.uri.query())? {
             match name {
                 "columns" => columns = Some(path::decode(value, "columns")?),
-                "versions" => params.versions = Some(parse_count(name, &decode(value)?)?),
+                "versions" => params.versions = Some(parse_count(name, &decode(value)?, RANGE_ITEMS_MAX)?),
                 "time" => params.time = Some(decode(value)?.parse()?),
                 "ttl_ms" | "expires_at" => set_expiry(&mut params.ttl, name, &decode(value)?)?,
-                "limit" => params.limit = parse_count(name, &decode(value)?)?,
-                "after" => {
-                    params.after = Some(decode(value)?.parse()?);
-                }
-                "r" => params.options.r = parse_quorum(RequestKind::Read, &decode(value)?)?,
-                "w" => params.options.w = parse_quorum(RequestKind::Write, &decode(value)?)?,
+                "limit" => params.limit = parse_count(name, &decode(value)?, RANGE_ITEMS_MAX)?,
+                "after" => params.after = Some(decode(value)?.parse()?),
+                "r" => params.options.r = parse_quorum(name, &decode(value)?)?,
+                "w" => params.options.w = parse_quorum(name, &decode(value)?)?,
                 "quorum" => params.options.strictness = parse_strictness(&decode(value)?)?,
                 "timeout_ms" => params.timeout = parse_timeout(&decode(value)?)?,
                 unknown => return Err(query.unknown_param(unknown)),
@@ -214,12 +212,5 @@ impl RowParams {
 
     fn cells(&self, items: NodeItemStore) -> RowStore<NodeItemStore> {
         RowStore { items, row: self.row.clone(), quorum: self.options }
-    }
-}
-
-pub(super) fn parse_count(name: &str, value: &str) -> Result<u16, ApiError> {
-    match value.parse::<u16>() {
-        Ok(number) if (1..=RANGE_ITEMS_MAX).contains(&number) => Ok(number),
-        _ => Err(bad_input(format!("{name} = {:?} is out of range; use 1 to {RANGE_ITEMS_MAX}", truncate(value)))),
     }
 }

@@ -21,18 +21,17 @@ use bytes::Bytes;
 use quorate_frontend::NodeItemStore;
 use quorate_model::row::{Cell, CellSelection, Column};
 use quorate_model::scan::{SCAN_LIMIT_MAX, ScanError, ScanItem, ScanPage, ScanRow, TableScan};
-use quorate_protocol::wire::Failure;
+use quorate_protocol::wire::{Failure, RANGE_ITEMS_MAX};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
 use super::range::{ItemJson, item_json};
-use super::row::parse_count;
 use crate::access::client_identity;
 use crate::error::{ApiError, bad_input};
 use crate::parameter_names::{self, QuerySpec, decode};
-use crate::parameters::{RequestKind, check_table_options, parse_limit, parse_quorum, parse_strictness, parse_timeout};
+use crate::parameters::{check_table_options, parse_count, parse_quorum, parse_strictness, parse_timeout};
 use crate::path;
 use crate::response::{JSON, encode_json, with_content_type};
 use crate::state::AppState;
@@ -161,13 +160,13 @@ impl ScanParams {
                 "prefix" => scan.prefix = path::decode(value, "prefix")?,
                 "from" => scan.from = Some(path::decode(value, "lower bound")?),
                 "until" => scan.until = Some(path::decode(value, "upper bound")?),
-                "limit" => scan.limit = parse_limit(&decode(value)?, SCAN_LIMIT_MAX)?,
+                "limit" => scan.limit = parse_count(name, &decode(value)?, SCAN_LIMIT_MAX)?,
                 "after" => scan.after = Some(decode(value)?.parse()?),
                 "family" => family = Some(decode(value)?),
                 "column" => column = Some(path::decode(value, name)?),
                 "columns" => columns = Some(path::decode(value, name)?),
-                "versions" => versions = parse_count(name, &decode(value)?)?,
-                "r" => scan.consistency.required = parse_quorum(RequestKind::Read, &decode(value)?)?,
+                "versions" => versions = parse_count(name, &decode(value)?, RANGE_ITEMS_MAX)?,
+                "r" => scan.consistency.required = parse_quorum(name, &decode(value)?)?,
                 "quorum" => scan.consistency.strictness = parse_strictness(&decode(value)?)?,
                 "timeout_ms" => timeout = parse_timeout(&decode(value)?)?,
                 unknown => return Err(spec.unknown_param(unknown)),

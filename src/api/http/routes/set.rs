@@ -30,7 +30,7 @@ use super::kv::{attempt_of, write_id_or_new};
 use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
 use crate::parameter_names::{QuerySpec, decode};
-use crate::parameters::{RequestKind, parse_bool, parse_limit, parse_quorum, parse_strictness, parse_timeout};
+use crate::parameters::{parse_bool, parse_count, parse_quorum, parse_strictness, parse_timeout};
 use crate::state::AppState;
 use crate::{parameter_names, path, reply};
 
@@ -101,10 +101,10 @@ impl SetParams {
             let value = decode(value)?;
             match name {
                 "remove" => params.remove = parse_bool(name, &value)?,
-                "limit" => params.limit = parse_limit(&value, RANGE_ITEMS_MAX)?,
+                "limit" => params.limit = parse_count(name, &value, RANGE_ITEMS_MAX)?,
                 "after" => params.after = Some(value.parse()?),
-                "r" => params.options.r = parse_quorum(RequestKind::Read, &value)?,
-                "w" => params.options.w = parse_quorum(RequestKind::Write, &value)?,
+                "r" => params.options.r = parse_quorum(name, &value)?,
+                "w" => params.options.w = parse_quorum(name, &value)?,
                 "quorum" => params.options.strictness = parse_strictness(&value)?,
                 "timeout_ms" => params.timeout = parse_timeout(&value)?,
                 unknown => return Err(query.unknown_param(unknown)),

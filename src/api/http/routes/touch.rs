@@ -17,7 +17,8 @@ use serde::Serialize;
 use super::kv::read_value;
 use crate::access::client_identity;
 use crate::error::{ApiError, bad_input};
-use crate::parameters::{QueryParams, RequestKind, supplied_id};
+use crate::parameter_names::TOUCH;
+use crate::parameters::{QueryParams, supplied_id};
 use crate::state::AppState;
 use crate::{path, response};
 
@@ -31,7 +32,7 @@ pub(crate) struct TouchResultJson {
 
 pub(super) async fn serve(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let address = path::parse_address(parts.uri.path())?;
-    let params = QueryParams::parse(parts.uri.query(), RequestKind::Touch, state.request_timeout)?;
+    let params = QueryParams::parse(parts.uri.query(), &TOUCH, state.request_timeout)?;
     read_value(state, parts, body).await?;
     let w = params.consistency.required;
     let supplied = supplied_id(&parts.headers)?;
