@@ -8,6 +8,9 @@ use quorate_model::scan::SCAN_LIMIT_MAX;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, TTL_MAX};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
 
+use self::ParamType::{
+    Bool, Bytes, EntityTags, ExpiryTime, Family, Integer, Millis, Number, Quorum, Target, Time, Token, WriteId,
+};
 use crate::error::{ApiError, bad_input};
 use crate::path::find_invalid_escape;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
@@ -61,71 +64,69 @@ pub(crate) struct QuerySpec {
     pub(crate) params: &'static [ParamSpec],
 }
 
+const fn param(name: &'static str, value_type: ParamType, description: &'static str) -> ParamSpec {
+    ParamSpec { name, description, value_type }
+}
+
+const PAGE_SIZE: ParamType = Number(1, RANGE_ITEMS_MAX as u32);
 #[expect(clippy::cast_possible_truncation, reason = "`REPLICAS_MAX` is 7")]
-const REPLICAS: ParamType = ParamType::Number(1, REPLICAS_MAX as u32);
-const R: ParamSpec = ParamSpec {
-    name: "r",
-    description: "Number of replicas that must reply, from 1 to N (the replication factor). Defaults to the \
+const REPLICAS: ParamType = Number(1, REPLICAS_MAX as u32);
+const R: ParamSpec = param(
+    "r",
+    REPLICAS,
+    "Number of replicas that must reply, from 1 to N (the replication factor). Defaults to the \
         cluster's setting.",
-    value_type: REPLICAS,
-};
-const W: ParamSpec = ParamSpec {
-    name: "w",
-    description: "Number of copies that must be stored, from 1 to N (the replication factor). Defaults to the \
+);
+const W: ParamSpec = param(
+    "w",
+    REPLICAS,
+    "Number of copies that must be stored, from 1 to N (the replication factor). Defaults to the \
         cluster's setting.",
-    value_type: REPLICAS,
-};
-const QUORUM: ParamSpec = ParamSpec {
-    name: "quorum",
-    description: "strict: only the key's owners count toward the quorum. sloppy (default): fallback nodes may replace \
+);
+const QUORUM: ParamSpec = param(
+    "quorum",
+    Quorum,
+    "strict: only the key's owners count toward the quorum. sloppy (default): fallback nodes may replace \
          unreachable owners, unless the table is strict.",
-    value_type: ParamType::Quorum,
-};
-const TIMEOUT: ParamSpec = ParamSpec {
-    name: "timeout_ms",
-    description: "Request timeout in milliseconds. Defaults to the node's setting.",
-    value_type: ParamType::Number(1, BUDGET_MS_MAX),
-};
-const SIBLING: ParamSpec = ParamSpec {
-    name: "sibling",
-    description: "If true, adds the value as a sibling and replaces no existing version. Cannot be combined with a \
+);
+const TIMEOUT: ParamSpec =
+    param("timeout_ms", Number(1, BUDGET_MS_MAX), "Request timeout in milliseconds. Defaults to the node's setting.");
+const SIBLING: ParamSpec = param(
+    "sibling",
+    Bool,
+    "If true, adds the value as a sibling and replaces no existing version. Cannot be combined with a \
         context.",
-    value_type: ParamType::Bool,
-};
+);
 
-const TTL: ParamSpec = ParamSpec {
-    name: "ttl_ms",
-    description: "Time to live in milliseconds, after which reads no longer return the value. Without it, a PUT \
+const TTL: ParamSpec = param(
+    "ttl_ms",
+    Millis(TTL_MAX.as_secs() * 1_000),
+    "Time to live in milliseconds, after which reads no longer return the value. Without it, a PUT \
         gets the table's TTL, and a PATCH of a record keeps the expiry.",
-    value_type: ParamType::Millis(TTL_MAX.as_secs() * 1_000),
-};
+);
 
-const EXPIRES_AT: ParamSpec = ParamSpec {
-    name: "expires_at",
-    description: "Instead of ttl_ms: the expiry time in UTC, or `never`, which also overrides the table's TTL.",
-    value_type: ParamType::ExpiryTime,
-};
-const CONTINUE: ParamSpec = ParamSpec {
-    name: "after",
-    description: "The `next` cursor from the previous response with status 202.",
-    value_type: ParamType::Token,
-};
+const EXPIRES_AT: ParamSpec = param(
+    "expires_at",
+    ExpiryTime,
+    "Instead of ttl_ms: the expiry time in UTC, or `never`, which also overrides the table's TTL.",
+);
+const CONTINUE: ParamSpec = param("after", Token, "The `next` cursor from the previous response with status 202.");
 
 /// The query parameter of every path with a key. The router removes it before a handler parses the query.
-pub(crate) const ESCAPED_PARAM: ParamSpec = ParamSpec {
-    name: ESCAPED,
-    description: "If true, the segments after the table have ~XX, in upper case, for ~ / \\ % ; ? #, control \
+pub(crate) const ESCAPED_PARAM: ParamSpec = param(
+    ESCAPED,
+    Bool,
+    "If true, the segments after the table have ~XX, in upper case, for ~ / \\ % ; ? #, control \
         characters and the dots of . and .., which no proxy rewrites. Only valid if a segment has one of these \
         other than ~.",
-    value_type: ParamType::Bool,
-};
+);
 /// The header of every request for data.
-pub(crate) const TARGET_PARAM: ParamSpec = ParamSpec {
-    name: TARGET,
-    description: "The path and query of this request, from /v1 on. If a proxy has changed them, the request fails \
+pub(crate) const TARGET_PARAM: ParamSpec = param(
+    TARGET,
+    Target,
+    "The path and query of this request, from /v1 on. If a proxy has changed them, the request fails \
         with `target_rewritten`.",
-    value_type: ParamType::Target,
-};
+);
 
 pub(crate) const TOUCH: QuerySpec = QuerySpec { request_kind: "a touch", params: &[TTL, EXPIRES_AT, W, TIMEOUT] };
 pub(crate) const KEY_DELETE: QuerySpec =
@@ -136,11 +137,11 @@ pub(crate) const TABLE_WRITE: QuerySpec =
 pub(crate) const TABLE_UPDATE: QuerySpec = QuerySpec {
     request_kind: "a change of a table",
     params: &[
-        ParamSpec {
-            name: "discard_siblings",
-            description: "If true, a change to lww keeps only the latest value of each item instead of failing.",
-            value_type: ParamType::Bool,
-        },
+        param(
+            "discard_siblings",
+            Bool,
+            "If true, a change to lww keeps only the latest value of each item instead of failing.",
+        ),
         CONTINUE,
         TIMEOUT,
     ],
@@ -152,23 +153,15 @@ pub(crate) const DELETE: QuerySpec = QuerySpec { request_kind: "a delete", param
 pub(crate) const ITEM_POST: QuerySpec = QuerySpec {
     request_kind: "an addition or a resolve",
     params: &[
-        ParamSpec {
-            name: "add",
-            description: "Adds this number to the decimal value. An absent item counts as 0.",
-            value_type: ParamType::Integer,
-        },
-        ParamSpec {
-            name: "min",
-            description: "Adds only if the sum is at least this.",
-            value_type: ParamType::Integer,
-        },
-        ParamSpec { name: "max", description: "Adds only if the sum is at most this.", value_type: ParamType::Integer },
+        param("add", Integer, "Adds this number to the decimal value. An absent item counts as 0."),
+        param("min", Integer, "Adds only if the sum is at least this."),
+        param("max", Integer, "Adds only if the sum is at most this."),
         ParamSpec { description: "Time to live in milliseconds, if the addition creates the counter.", ..TTL },
-        ParamSpec {
-            name: "resolve",
-            description: "Instead of `add`: returns the outcome of this write, or ensures that it never applies.",
-            value_type: ParamType::WriteId,
-        },
+        param(
+            "resolve",
+            WriteId,
+            "Instead of `add`: returns the outcome of this write, or ensures that it never applies.",
+        ),
         TIMEOUT,
     ],
 };
@@ -178,41 +171,13 @@ pub(crate) const BATCH: QuerySpec = QuerySpec { request_kind: "a batch", params:
 pub(crate) const RANGE: QuerySpec = QuerySpec {
     request_kind: "a range read",
     params: &[
-        ParamSpec {
-            name: "prefix",
-            description: "Returns only sort keys with this prefix.",
-            value_type: ParamType::Bytes,
-        },
-        ParamSpec {
-            name: "from",
-            description: "Inclusive lower bound of the sort keys. Cannot be combined with `prefix`.",
-            value_type: ParamType::Bytes,
-        },
-        ParamSpec {
-            name: "until",
-            description: "Exclusive upper bound of the sort keys. Cannot be combined with `prefix`.",
-            value_type: ParamType::Bytes,
-        },
-        ParamSpec {
-            name: "limit",
-            description: "Maximum number of items per page. Defaults to 100.",
-            value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
-        },
-        ParamSpec {
-            name: "reverse",
-            description: "If true, returns the items in descending order.",
-            value_type: ParamType::Bool,
-        },
-        ParamSpec {
-            name: "after",
-            description: "The `next` cursor from the previous page of the same range.",
-            value_type: ParamType::Token,
-        },
-        ParamSpec {
-            name: "values",
-            description: "If false, omits the values of the items.",
-            value_type: ParamType::Bool,
-        },
+        param("prefix", Bytes, "Returns only sort keys with this prefix."),
+        param("from", Bytes, "Inclusive lower bound of the sort keys. Cannot be combined with `prefix`."),
+        param("until", Bytes, "Exclusive upper bound of the sort keys. Cannot be combined with `prefix`."),
+        param("limit", PAGE_SIZE, "Maximum number of items per page. Defaults to 100."),
+        param("reverse", Bool, "If true, returns the items in descending order."),
+        param("after", Token, "The `next` cursor from the previous page of the same range."),
+        param("values", Bool, "If false, omits the values of the items."),
         R,
         QUORUM,
         TIMEOUT,
@@ -222,16 +187,8 @@ pub(crate) const RANGE: QuerySpec = QuerySpec {
 pub(crate) const VALUES: QuerySpec = QuerySpec {
     request_kind: "a set read",
     params: &[
-        ParamSpec {
-            name: "limit",
-            description: "Maximum number of values per page. Defaults to 100.",
-            value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
-        },
-        ParamSpec {
-            name: "after",
-            description: "The `next` cursor from the previous page of the same set.",
-            value_type: ParamType::Token,
-        },
+        param("limit", PAGE_SIZE, "Maximum number of values per page. Defaults to 100."),
+        param("after", Token, "The `next` cursor from the previous page of the same set."),
         R,
         QUORUM,
         TIMEOUT,
@@ -239,44 +196,24 @@ pub(crate) const VALUES: QuerySpec = QuerySpec {
 };
 pub(crate) const VALUE_WRITE: QuerySpec = QuerySpec {
     request_kind: "a set update",
-    params: &[
-        ParamSpec {
-            name: "remove",
-            description: "If true, removes the value from the set.",
-            value_type: ParamType::Bool,
-        },
-        W,
-        QUORUM,
-        TIMEOUT,
-    ],
+    params: &[param("remove", Bool, "If true, removes the value from the set."), W, QUORUM, TIMEOUT],
 };
 
-const KEY_PREFIX: ParamSpec = ParamSpec {
-    name: "prefix",
-    description: "Returns only keys with this prefix. Unless the table is ordered, all of its keys are still scanned.",
-    value_type: ParamType::Bytes,
-};
-const KEY_FROM: ParamSpec = ParamSpec {
-    name: "from",
-    description: "Inclusive lower bound of the keys. Needs an ordered table.",
-    value_type: ParamType::Bytes,
-};
-const KEY_UNTIL: ParamSpec = ParamSpec {
-    name: "until",
-    description: "Exclusive upper bound of the keys, which must not be below `from`. Needs an ordered table.",
-    value_type: ParamType::Bytes,
-};
-const SCAN_LIMIT: ParamSpec = ParamSpec {
-    name: "limit",
-    description: "Maximum number of keys, items or rows per page. Defaults to 100. A page ends early once it has 1 \
+const KEY_PREFIX: ParamSpec = param(
+    "prefix",
+    Bytes,
+    "Returns only keys with this prefix. Unless the table is ordered, all of its keys are still scanned.",
+);
+const KEY_FROM: ParamSpec = param("from", Bytes, "Inclusive lower bound of the keys. Needs an ordered table.");
+const KEY_UNTIL: ParamSpec =
+    param("until", Bytes, "Exclusive upper bound of the keys, which must not be below `from`. Needs an ordered table.");
+const SCAN_LIMIT: ParamSpec = param(
+    "limit",
+    Number(1, SCAN_LIMIT_MAX as u32),
+    "Maximum number of keys, items or rows per page. Defaults to 100. A page ends early once it has 1 \
         MiB.",
-    value_type: ParamType::Number(1, SCAN_LIMIT_MAX as u32),
-};
-const SCAN_AFTER: ParamSpec = ParamSpec {
-    name: "after",
-    description: "The `next` cursor from the previous page of the same scan.",
-    value_type: ParamType::Token,
-};
+);
+const SCAN_AFTER: ParamSpec = param("after", Token, "The `next` cursor from the previous page of the same scan.");
 
 /// The query parameters for listing the keys of a table.
 pub(crate) const KEYS: QuerySpec = QuerySpec {
@@ -293,21 +230,13 @@ pub(crate) const ROWS: QuerySpec = QuerySpec {
         KEY_PREFIX,
         KEY_FROM,
         KEY_UNTIL,
-        ParamSpec {
-            name: "family",
-            description: "Returns only cells of this column family.",
-            value_type: ParamType::Family,
-        },
-        ParamSpec {
-            name: "column",
-            description: "Returns only cells of this column of `family`.",
-            value_type: ParamType::Bytes,
-        },
-        ParamSpec {
-            name: "columns",
-            description: "Instead of `column`: returns only the columns of `family` whose names have this prefix.",
-            value_type: ParamType::Bytes,
-        },
+        param("family", Family, "Returns only cells of this column family."),
+        param("column", Bytes, "Returns only cells of this column of `family`."),
+        param(
+            "columns",
+            Bytes,
+            "Instead of `column`: returns only the columns of `family` whose names have this prefix.",
+        ),
         VERSIONS,
         SCAN_LIMIT,
         SCAN_AFTER,
@@ -320,58 +249,36 @@ pub(crate) const ROWS: QuerySpec = QuerySpec {
 pub(crate) const WATCH: QuerySpec = QuerySpec {
     request_kind: "a watch",
     params: &[
-        ParamSpec { name: "prefix", description: "Watches only keys with this prefix.", value_type: ParamType::Bytes },
-        ParamSpec {
-            name: "snapshot",
-            description: "If true, also sends every item that exists. Cannot be combined with `cursor`.",
-            value_type: ParamType::Bool,
-        },
-        ParamSpec {
-            name: "cursor",
-            description: "Resumes from a checkpoint of a watch with the same table and prefix.",
-            value_type: ParamType::Token,
-        },
-        ParamSpec {
-            name: "low_priority",
-            description: "If true, the watch is refused at half the usual number. For a client that can poll instead.",
-            value_type: ParamType::Bool,
-        },
+        param("prefix", Bytes, "Watches only keys with this prefix."),
+        param("snapshot", Bool, "If true, also sends every item that exists. Cannot be combined with `cursor`."),
+        param("cursor", Token, "Resumes from a checkpoint of a watch with the same table and prefix."),
+        param(
+            "low_priority",
+            Bool,
+            "If true, the watch is refused at half the usual number. For a client that can poll instead.",
+        ),
         ParamSpec { description: "Time limit for the first checkpoint, in milliseconds.", ..TIMEOUT },
     ],
 };
 /// The header with which a client of server-sent events resumes.
 pub(crate) const LAST_EVENT_ID: &str = "last-event-id";
-pub(crate) const WATCH_HEADERS: &[ParamSpec] = &[ParamSpec {
-    name: LAST_EVENT_ID,
-    description: "The cursor of a checkpoint. It overrides `snapshot` and `cursor`.",
-    value_type: ParamType::Token,
-}];
+pub(crate) const WATCH_HEADERS: &[ParamSpec] =
+    &[param(LAST_EVENT_ID, Token, "The cursor of a checkpoint. It overrides `snapshot` and `cursor`.")];
 
-const VERSIONS: ParamSpec = ParamSpec {
-    name: "versions",
-    description: "Maximum number of versions to return per column, newest first. Defaults to 1.",
-    value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
-};
+const VERSIONS: ParamSpec =
+    param("versions", PAGE_SIZE, "Maximum number of versions to return per column, newest first. Defaults to 1.");
 pub(crate) const FAMILY: QuerySpec = QuerySpec {
     request_kind: "a column family read",
     params: &[
-        ParamSpec {
-            name: "columns",
-            description: "Returns only columns whose names have this prefix.",
-            value_type: ParamType::Bytes,
-        },
+        param("columns", Bytes, "Returns only columns whose names have this prefix."),
         VERSIONS,
-        ParamSpec {
-            name: "limit",
-            description: "Maximum number of columns per page. Defaults to 1,000. A page ends early once it exceeds 4 \
+        param(
+            "limit",
+            PAGE_SIZE,
+            "Maximum number of columns per page. Defaults to 1,000. A page ends early once it exceeds 4 \
                 MiB.",
-            value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
-        },
-        ParamSpec {
-            name: "after",
-            description: "The `next` cursor from the previous page of the same query.",
-            value_type: ParamType::Token,
-        },
+        ),
+        param("after", Token, "The `next` cursor from the previous page of the same query."),
         R,
         QUORUM,
         TIMEOUT,
@@ -390,18 +297,18 @@ pub(crate) const CELL: QuerySpec = QuerySpec { request_kind: "a cell read", para
 pub(crate) const CELL_WRITE: QuerySpec = QuerySpec {
     request_kind: "a cell write",
     params: &[
-        ParamSpec {
-            name: "versions",
-            description: "Number of versions that the column keeps; older ones are deleted. Defaults to the table's \
+        param(
+            "versions",
+            PAGE_SIZE,
+            "Number of versions that the column keeps; older ones are deleted. Defaults to the table's \
                  setting, or 1.",
-            value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
-        },
-        ParamSpec {
-            name: "time",
-            description: "Timestamp of the cell, if the column keeps more than one version. Defaults to the time in \
+        ),
+        param(
+            "time",
+            Time,
+            "Timestamp of the cell, if the column keeps more than one version. Defaults to the time in \
                 the write ID, or else to the current time.",
-            value_type: ParamType::Time,
-        },
+        ),
         TTL,
         EXPIRES_AT,
         W,
@@ -410,18 +317,18 @@ pub(crate) const CELL_WRITE: QuerySpec = QuerySpec {
     ],
 };
 
-const WRITE_ID_PARAM: ParamSpec = ParamSpec {
-    name: WRITE_ID,
-    description: "Client-chosen ID of the write. A retry with the same ID counts as the same write. It should start \
+const WRITE_ID_PARAM: ParamSpec = param(
+    WRITE_ID,
+    WriteId,
+    "Client-chosen ID of the write. A retry with the same ID counts as the same write. It should start \
         with the current time, like a UUIDv7 without its hyphens, and must do so for a .cas table.",
-    value_type: ParamType::WriteId,
-};
-const ATTEMPT_PARAM: ParamSpec = ParamSpec {
-    name: ATTEMPT,
-    description: "Number of this attempt with the write ID. Send 1 only once: it promises that no other attempt \
+);
+const ATTEMPT_PARAM: ParamSpec = param(
+    ATTEMPT,
+    Number(1, u32::MAX),
+    "Number of this attempt with the write ID. Send 1 only once: it promises that no other attempt \
         exists, which makes the write cheaper. Without the header, every attempt counts as a retry.",
-    value_type: ParamType::Number(1, u32::MAX),
-};
+);
 
 /// The headers of a batch.
 pub(crate) const BATCH_HEADERS: &[ParamSpec] = &[ParamSpec {
@@ -433,29 +340,29 @@ pub(crate) const BATCH_HEADERS: &[ParamSpec] = &[ParamSpec {
 /// context from the client.
 pub(crate) const MODEL_HEADERS: &[ParamSpec] = &[WRITE_ID_PARAM, ATTEMPT_PARAM];
 
-const IF_MATCH_PARAM: ParamSpec = ParamSpec {
-    name: IF_MATCH,
-    description: "Only for .cas tables: requires that the item has one of these ETags, or with *, that it exists.",
-    value_type: ParamType::EntityTags,
-};
-const IF_NONE_MATCH_PARAM: ParamSpec = ParamSpec {
-    name: IF_NONE_MATCH,
-    description: "Only for .cas tables: requires that the item has none of these ETags, or with *, that it is absent.",
-    value_type: ParamType::EntityTags,
-};
+const IF_MATCH_PARAM: ParamSpec = param(
+    IF_MATCH,
+    EntityTags,
+    "Only for .cas tables: requires that the item has one of these ETags, or with *, that it exists.",
+);
+const IF_NONE_MATCH_PARAM: ParamSpec = param(
+    IF_NONE_MATCH,
+    EntityTags,
+    "Only for .cas tables: requires that the item has none of these ETags, or with *, that it is absent.",
+);
 
 /// The headers of an item read.
 pub(crate) const READ_HEADERS: &[ParamSpec] = &[IF_MATCH_PARAM, IF_NONE_MATCH_PARAM];
 
 /// The headers of an item write.
 pub(crate) const WRITE_HEADERS: &[ParamSpec] = &[
-    ParamSpec {
-        name: CONTEXT,
-        description: "The context from an earlier read. The write replaces the versions that the read returned, but no \
+    param(
+        CONTEXT,
+        Token,
+        "The context from an earlier read. The write replaces the versions that the read returned, but no \
              later ones. Without a context, it replaces the versions that a quorum read finds. For a .cas table, it \
              has the effect of If-Match.",
-        value_type: ParamType::Token,
-    },
+    ),
     WRITE_ID_PARAM,
     ATTEMPT_PARAM,
     IF_MATCH_PARAM,
