@@ -42,10 +42,10 @@ fn host_header_must_be_a_configured_name_or_an_address() {
         }
     }
     for host in ["", "localhost:x", "[::1", "localhost:123456"] {
-        server.send(&get("/healthz").header("Host", host)).assert_error(400, "bad_input", &["invalid Host"]);
+        server.send(&get("/healthz").header("Host", host)).assert_bad_input(&["invalid Host"]);
     }
     let twice = get("/healthz").header("Host", "localhost").header("Host", "localhost");
-    server.send(&twice).assert_error(400, "bad_input", &["more than once"]);
+    server.send(&twice).assert_bad_input(&["more than once"]);
     let rebound = get("http://evil.example.org/healthz");
     server.send(&rebound).assert_error(403, "not_allowed", &["evil.example.org"]);
     server.send(&get("http://localhost/healthz")).assert_status(200);
@@ -56,7 +56,7 @@ fn host_header_must_be_a_configured_name_or_an_address() {
 fn missing_host_is_rejected_except_in_http_1_0() {
     let server = TestServer::open();
     let bare = b"GET /healthz HTTP/1.1\r\nConnection: close\r\n\r\n";
-    exchange(connect(server.address), bare).assert_error(400, "bad_input", &["missing Host", "Host: localhost"]);
+    exchange(connect(server.address), bare).assert_bad_input(&["missing Host", "Host: localhost"]);
     exchange(connect(server.address), b"GET /healthz HTTP/1.0\r\n\r\n").assert_status(200);
 }
 

@@ -86,12 +86,12 @@ fn malformed_batch_is_rejected_before_any_operation_runs() {
     let many = Value::from(vec![put.clone(); 101]);
     batch(&server, &many).assert_error(413, "too_large", &["more than 100 operations", "several"]);
     let unknown = json!([put, {"put": {"table": "t", "key": "k", "vaule": "eA=="}}]);
-    batch(&server, &unknown).assert_error(400, "bad_input", &["vaule", "no operation was executed", r#"{"get""#]);
-    batch(&server, &json!([put, {"post": {}}])).assert_error(400, "bad_input", &["post", "`get`, `put`"]);
-    batch(&server, &put).assert_error(400, "bad_input", &["a list of operations"]);
+    batch(&server, &unknown).assert_bad_input(&["vaule", "no operation was executed", r#"{"get""#]);
+    batch(&server, &json!([put, {"post": {}}])).assert_bad_input(&["post", "`get`, `put`"]);
+    batch(&server, &put).assert_bad_input(&["a list of operations"]);
     let large = format!("[{}]", " ".repeat(8 << 20));
     server.send(&call("POST", "/v1/batch").body(large)).assert_error(413, "too_large", &["8388608", "several"]);
-    server.send(&call("POST", "/v1/batch?r=2").body("[]")).assert_error(400, "bad_input", &["timeout_ms"]);
+    server.send(&call("POST", "/v1/batch?r=2").body("[]")).assert_bad_input(&["timeout_ms"]);
     server.send(&get("/v1/batch")).assert_error(405, "no_such_method", &["POST"]);
     assert_eq!(server.backend.request_count(), 0);
     assert_eq!(batch(&server, &json!([])).assert_status(200).json(), json!([]));

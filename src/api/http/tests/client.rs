@@ -141,6 +141,11 @@ impl TestResponse {
     }
 
     #[track_caller]
+    pub(super) fn assert_bad_input(&self, expected: &[&str]) -> &Self {
+        self.assert_error(400, "bad_input", expected)
+    }
+
+    #[track_caller]
     pub(super) fn context(&self) -> String {
         self.header("quorate-context").unwrap_or_else(|| panic!("no context: {self:?}")).to_owned()
     }

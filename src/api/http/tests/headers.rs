@@ -65,9 +65,9 @@ fn attempt_without_a_number_or_a_write_id_is_rejected() {
     let server = TestServer::open();
     for (method, target, body) in WRITES {
         let request = |number| call(method, target).body(body).header("Quorate-Attempt", number);
-        server.send(&request("1")).assert_error(400, "bad_input", &["Quorate-Write-Id"]);
+        server.send(&request("1")).assert_bad_input(&["Quorate-Write-Id"]);
         for number in ["0", "first"] {
-            server.send(&request(number).header("Quorate-Write-Id", ID)).assert_error(400, "bad_input", &["1 to"]);
+            server.send(&request(number).header("Quorate-Write-Id", ID)).assert_bad_input(&["1 to"]);
         }
     }
     let batch = json!([{"delete": {"table": "t", "key": "k", "attempt": 1}}]);
@@ -119,7 +119,7 @@ fn context_or_write_id_that_a_route_cannot_use_is_rejected() {
         ("POST", "/v1/batch", "quorate-write-id"),
         ("DELETE", "/v1/row/t/row", "Quorate-Write-Id"),
     ] {
-        server.send(&call(method, target).body("[]").header(name, ID)).assert_error(400, "bad_input", &[name]);
+        server.send(&call(method, target).body("[]").header(name, ID)).assert_bad_input(&[name]);
     }
     assert_eq!(server.backend.request_count(), 0);
 }

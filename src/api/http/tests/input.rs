@@ -62,11 +62,11 @@ fn invalid_query_parameters_are_rejected() {
         ("r=%3", &["invalid percent-encoding"]),
         ("r=%ff", &["not valid UTF-8"]),
     ] {
-        server.send(&get(format!("/v1/kv/t/k?{query}"))).assert_error(400, "bad_input", expected);
+        server.send(&get(format!("/v1/kv/t/k?{query}"))).assert_bad_input(expected);
     }
     for query in ["r=1", "w=0", "w=8", "w=2&w=2"] {
         for call in [put(format!("/v1/kv/t/k?{query}"), "x"), delete(format!("/v1/kv/t/k?{query}"))] {
-            server.send(&call).assert_error(400, "bad_input", &["w"]);
+            server.send(&call).assert_bad_input(&["w"]);
         }
     }
     assert_eq!(server.backend.request_count(), 0);
@@ -77,10 +77,10 @@ fn malformed_write_id_is_rejected() {
     let server = TestServer::open();
     for id in ["", "12", "000102030405060708090a0b0c0d0e0g", "000102030405060708090a0b0c0d0e0f0"] {
         let reply = server.send(&put("/v1/kv/t/k", "x").header("Quorate-Write-Id", id));
-        reply.assert_error(400, "bad_input", &["Quorate-Write-Id", "32 hexadecimal digits"]);
+        reply.assert_bad_input(&["Quorate-Write-Id", "32 hexadecimal digits"]);
     }
     let twice = put("/v1/kv/t/k", "x").header("Quorate-Write-Id", "0").header("Quorate-Write-Id", "0");
-    server.send(&twice).assert_error(400, "bad_input", &["more than once"]);
+    server.send(&twice).assert_bad_input(&["more than once"]);
     assert_eq!(server.backend.request_count(), 0);
 }
 
@@ -108,11 +108,11 @@ fn malformed_forged_or_foreign_context_is_rejected() {
     ] {
         for call in [put("/v1/kv/t/k", "y"), delete("/v1/kv/t/k")] {
             let reply = server.send(&call.header("Quorate-Context", text));
-            reply.assert_error(400, "bad_input", &[expected]);
+            reply.assert_bad_input(&[expected]);
         }
     }
     let twice = put("/v1/kv/t/k", "y").header("Quorate-Context", &context).header("Quorate-Context", &context);
-    server.send(&twice).assert_error(400, "bad_input", &["more than once"]);
+    server.send(&twice).assert_bad_input(&["more than once"]);
     assert_eq!(server.send(&get("/v1/kv/t/k")).text(), "x", "nothing changed");
 }
 
@@ -143,14 +143,10 @@ fn oversized_value_is_rejected_with_or_without_content_length() {
 fn malformed_unexpected_or_partial_body_is_rejected() {
     let server = TestServer::open();
     let chunked = call("PUT", "/v1/kv/t/k").header("Transfer-Encoding", "chunked");
-    server.send(&chunked.body("zz\r\n")).assert_error(
-        400,
-        "bad_input",
-        &["encoding is invalid", "nothing was written"],
-    );
-    server.send(&delete("/v1/kv/t/k").body("x")).assert_error(400, "bad_input", &["a delete cannot have a body"]);
+    server.send(&chunked.body("zz\r\n")).assert_bad_input(&["encoding is invalid", "nothing was written"]);
+    server.send(&delete("/v1/kv/t/k").body("x")).assert_bad_input(&["a delete cannot have a body"]);
     let part = put("/v1/kv/t/k", "x").header("Content-Range", "bytes 0-0/2");
-    server.send(&part).assert_error(400, "bad_input", &["partial writes are not supported"]);
+    server.send(&part).assert_bad_input(&["partial writes are not supported"]);
     assert_eq!(server.backend.request_count(), 0);
 }
 

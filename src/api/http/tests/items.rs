@@ -79,18 +79,14 @@ fn put_without_context_replaces_and_sibling_misuse_is_rejected() {
     let read = server.send(&get("/v1/kv/t/greeting"));
     assert_eq!(read.assert_status(200).text(), "b");
     let both = put("/v1/kv/t/greeting?sibling=true", "c").header("Quorate-Context", read.context());
-    server.send(&both).assert_error(400, "bad_input", &["sibling=true", "with a context"]);
-    server.send(&put("/v1/kv/t/greeting?sibling=1", "c")).assert_error(400, "bad_input", &["true or false"]);
-    server.send(&delete("/v1/kv/t/greeting?sibling=true")).assert_error(
-        400,
-        "bad_input",
-        &["unknown query parameter", "a delete accepts"],
-    );
-    server.send(&get("/v1/kv/t/greeting?sibling=true")).assert_error(
-        400,
-        "bad_input",
-        &["unknown query parameter", "a read accepts"],
-    );
+    server.send(&both).assert_bad_input(&["sibling=true", "with a context"]);
+    server.send(&put("/v1/kv/t/greeting?sibling=1", "c")).assert_bad_input(&["true or false"]);
+    server
+        .send(&delete("/v1/kv/t/greeting?sibling=true"))
+        .assert_bad_input(&["unknown query parameter", "a delete accepts"]);
+    server
+        .send(&get("/v1/kv/t/greeting?sibling=true"))
+        .assert_bad_input(&["unknown query parameter", "a read accepts"]);
 }
 
 #[test]
@@ -111,7 +107,7 @@ fn value_with_ttl_reports_its_expiry() {
     for (ttl, expected) in
         [("1h", "3600000 for one hour"), ("0", "greater than zero"), ("400000000000", "limit of 3653 days")]
     {
-        server.send(&put(format!("/v1/kv/t/k?ttl_ms={ttl}"), "z")).assert_error(400, "bad_input", &[expected]);
+        server.send(&put(format!("/v1/kv/t/k?ttl_ms={ttl}"), "z")).assert_bad_input(&[expected]);
     }
 }
 
@@ -171,7 +167,7 @@ fn query_parameters_are_passed_to_the_node() {
     assert_eq!(request.timeout, super::REQUEST_TIMEOUT);
     server.send(&get("/v1/kv/t/k")).assert_status(200);
     assert_eq!(server.backend.last_request().quorum, 0);
-    server.send(&put("/v1/kv/t/k?w=5", "x")).assert_error(400, "bad_input", &["w = 5", "n = 3"]);
+    server.send(&put("/v1/kv/t/k?w=5", "x")).assert_bad_input(&["w = 5", "n = 3"]);
 }
 
 #[test]
@@ -189,7 +185,7 @@ fn write_responses_include_the_supplied_or_generated_write_id() {
     let failed = server.send(&put("/v1/kv/t/k", "x"));
     assert_eq!(failed.assert_error(504, "timed_out", &[]).json()["error"]["write_id"], write_id_of(&failed));
     let rejected = server.send(&put("/v1/kv/t/k?w=0", "x").header("Quorate-Write-Id", id));
-    assert_eq!(rejected.assert_error(400, "bad_input", &[]).json()["error"]["write_id"], id);
+    assert_eq!(rejected.assert_bad_input(&[]).json()["error"]["write_id"], id);
 }
 
 #[test]
@@ -244,7 +240,7 @@ fn retryable_failures_are_left_to_the_client() {
 fn tables_of_the_object_store_cannot_be_written() {
     let server = TestServer::open();
     for path in ["/v1/kv/quorate.object-chunks/k", "/v1/kv/quorate.objects.cas/k"] {
-        server.send(&put(path, "x")).assert_error(400, "bad_input", &["reserved for object storage"]);
+        server.send(&put(path, "x")).assert_bad_input(&["reserved for object storage"]);
     }
     assert_eq!(server.backend.submitted(), 0);
 }

@@ -36,7 +36,7 @@ fn header_limit_fits_any_context_and_larger_headers_return_431() {
     // The longest possible context passes the size check and is validated by the node.
     let token = "A".repeat(131_152);
     let longest = put("/v1/kv/t/k", "x").header("Quorate-Context", &token);
-    server.send(&longest).assert_error(400, "bad_input", &["format 0"]);
+    server.send(&longest).assert_bad_input(&["format 0"]);
     let over = get("/healthz").header("X-Filler", "x".repeat(HEADER_BYTES_MAX));
     server.send(&over).assert_error(431, "headers_too_large", &["the limit is 147456"]);
     let target = get(format!("/healthz?{}", "x".repeat(60_000))).header("X-Filler", "x".repeat(90_000));

@@ -96,9 +96,9 @@ fn invalid_body_or_plain_item_is_rejected_without_a_write() {
         (r#"{"set": {"a": 1}, "remove": ["a"]}"#, "both set and remove"),
         (r#"{"set": {"": "7"}}"#, "invalid attribute name of 0 bytes"),
     ] {
-        server.send(&call("PATCH", CART).body(body)).assert_error(400, "bad_input", &[expected]);
+        server.send(&call("PATCH", CART).body(body)).assert_bad_input(&[expected]);
     }
-    server.send(&put(CART, "[]")).assert_error(400, "bad_input", &["not a JSON object of attributes"]);
+    server.send(&put(CART, "[]")).assert_bad_input(&["not a JSON object of attributes"]);
     let deep = format!(r#"{{"a": {}{}}}"#, "[".repeat(33), "]".repeat(33));
     server.send(&call("PUT", CART).body(deep)).assert_error(413, "too_large", &["more than 32 levels"]);
     server.send(&get(CART)).assert_error(404, "not_found", &[]);
@@ -107,11 +107,7 @@ fn invalid_body_or_plain_item_is_rejected_without_a_write() {
         server.send(&call).assert_error(409, "conflict", &["the item is not a record", "an ordinary get"]);
     }
     assert_eq!(server.send(&get("/v1/kv/carts/ann")).assert_status(200).text(), "plain");
-    server.send(&patch(&json!({})).header("Quorate-Context", "AQF5")).assert_error(
-        400,
-        "bad_input",
-        &["omit Quorate-Context"],
-    );
+    server.send(&patch(&json!({})).header("Quorate-Context", "AQF5")).assert_bad_input(&["omit Quorate-Context"]);
     server.send(&call("POST", CART).body("{}")).assert_error(405, "no_such_method", &["PATCH"]);
 }
 
@@ -136,19 +132,15 @@ fn record_update_keeps_the_expiry_unless_it_gives_one() {
     server.send(&call("PATCH", format!("{CART}?expires_at={end}")).body("{}")).assert_status(200);
     assert_eq!(ends(), Some(end));
     let both = call("PATCH", format!("{CART}?expires_at=never&ttl_ms=1")).body("{}");
-    server.send(&both).assert_error(400, "bad_input", &["omit one of them"]);
-    server.send(&call("PATCH", format!("{CART}?ttl_ms=0")).body("{}")).assert_error(
-        400,
-        "bad_input",
-        &["greater than zero"],
-    );
+    server.send(&both).assert_bad_input(&["omit one of them"]);
+    server.send(&call("PATCH", format!("{CART}?ttl_ms=0")).body("{}")).assert_bad_input(&["greater than zero"]);
 }
 
 #[test]
 fn invalid_row_and_cell_paths_are_rejected() {
     let server = TestServer::open();
     for path in ["/v1/cell/t/k/f", "/v1/cell/t/k/f/c/d", "/v1/row/t/k/f/c", "/v1/row/t"] {
-        server.send(&get(path)).assert_error(400, "bad_input", &["invalid row or cell path", "/{family}/{column}"]);
+        server.send(&get(path)).assert_bad_input(&["invalid row or cell path", "/{family}/{column}"]);
     }
-    server.send(&get("/v1/row/t/k?columns=a")).assert_error(400, "bad_input", &["requires a family"]);
+    server.send(&get("/v1/row/t/k?columns=a")).assert_bad_input(&["requires a family"]);
 }

@@ -144,7 +144,7 @@ fn options_that_would_have_no_effect_are_rejected() {
         (put(ITEM, "x").header("Quorate-Context", "AQE"), "not from a .cas table"),
         (put(ITEM, "x").header("If-Match", r#""1", "2""#).header("Quorate-Write-Id", &id), "cannot be combined"),
     ] {
-        server.send(&request).assert_error(400, "bad_input", &[expected]);
+        server.send(&request).assert_bad_input(&[expected]);
     }
     server.send(&get(format!("{ITEM}?quorum=strict"))).assert_status(404);
 }

@@ -25,7 +25,7 @@ fn address_has_no_other_escaped_form() {
     for path in
         ["t/admin", "t/~61dmin", "t/~61dmin/~2F", "t/~7Eann", "t/a~2f", "t/a%2F", "t/a~2Eb/~2F", "t/~2F~", "~74/~2F"]
     {
-        server.send(&put(format!("/v1/kv/{path}?escaped=true"), "x")).assert_error(400, "bad_input", &[]);
+        server.send(&put(format!("/v1/kv/{path}?escaped=true"), "x")).assert_bad_input(&[]);
     }
     assert_eq!(server.backend.request_count(), 0);
 }

@@ -167,9 +167,9 @@ fn failures_before_the_first_checkpoint_get_a_status() {
         ("/v1/watch/quorate.objects.cas".to_owned(), "internal"),
         (format!("{WATCH}/key"), "too many segments"),
     ] {
-        server.send(&get(target)).assert_error(400, "bad_input", &[words]);
+        server.send(&get(target)).assert_bad_input(&[words]);
     }
-    server.send(&get(WATCH).header("Last-Event-ID", "A".repeat(128 * 1024))).assert_error(400, "bad_input", &[]);
+    server.send(&get(WATCH).header("Last-Event-ID", "A".repeat(128 * 1024))).assert_bad_input(&[]);
     server.send(&get(format!("{WATCH}?prefix={}", "a".repeat(5_000)))).assert_error(413, "too_large", &["prefix"]);
     server.send(&call("HEAD", WATCH)).assert_status(405);
 
