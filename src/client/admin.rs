@@ -134,9 +134,8 @@ impl AdminClient {
 
     /// Returns the time on the node's clock.
     pub(crate) async fn system_time(&self) -> Result<SystemTime, ClientError> {
-        let pong = self.call(Kind::Ping, Bytes::new(), Kind::Pong).await?;
-        let time = pong.first_chunk().map(|millis| Duration::from_millis(u64::from_be_bytes(*millis)));
-        time.and_then(|time| UNIX_EPOCH.checked_add(time)).ok_or_else(|| self.malformed(WireError::Control("pong")))
+        let elapsed = Duration::from_millis(self.wall_time().await?.as_millis());
+        UNIX_EPOCH.checked_add(elapsed).ok_or_else(|| self.malformed(WireError::Control("pong")))
     }
 
     /// Sends a ping to the node and waits for the reply.

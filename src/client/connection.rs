@@ -444,9 +444,5 @@ pub(crate) fn budget_ms(budget: Duration) -> u32 {
 
 /// Returns a random seed for backoff jitter, or 0 if the OS has no entropy, which only makes reconnects coincide.
 pub(crate) fn random_seed() -> u64 {
-    let mut bytes = [0; 8];
-    match getrandom::fill(&mut bytes) {
-        Ok(()) => u64::from_be_bytes(bytes),
-        Err(_) => 0,
-    }
+    getrandom::u64().unwrap_or(0)
 }
