@@ -83,24 +83,6 @@ fn wait_for_items(s3: &S3Cluster, table: &str, expected: usize) {
     });
 }
 
-/// Advances the clocks from `ahead` until object GC has no work left, and returns their new offset. It can take several
-/// rounds, because a collector postpones a check if another one has changed the same head meanwhile.
-fn finish_gc(s3: &mut S3Cluster, mut ahead: i64) -> i64 {
-    const ROUNDS_MAX: usize = 8;
-    for _ in 0..ROUNDS_MAX {
-        let due = list_items(s3, OBJECT_GC_TABLE);
-        if due.is_empty() {
-            return ahead;
-        }
-        ahead += 2 * HOUR;
-        skip_time(s3, ahead);
-        wait_for_slowly("the due checks have run", || {
-            list_items(s3, OBJECT_GC_TABLE).into_iter().find(|record| due.contains(record)).map_or(Ok(()), Err)
-        });
-    }
-    panic!("object GC keeps postponing {:?}", list_items(s3, OBJECT_GC_TABLE));
-}
-
 fn wait_for_chunks(s3: &S3Cluster, expected: usize) {
     let runtime = runtime();
     let client = s3.cluster.client(&runtime);
@@ -144,14 +126,19 @@ fn acknowledged_versions_survive_crashes_and_gc_and_leave_nothing_once_deleted()
     let later = 8 * 24 * HOUR;
     skip_time(&mut s3, later);
     wait_for_items(&s3, OBJECTS_TABLE, 1);
-    let later = finish_gc(&mut s3, later);
+    let due = list_items(&s3, OBJECT_GC_TABLE);
+    let later = later + 2 * HOUR;
+    skip_time(&mut s3, later);
+    // The queue need not be empty yet: a collector postpones a check if another one has just changed the same head.
+    wait_for_slowly("the due checks have run", || {
+        list_items(&s3, OBJECT_GC_TABLE).into_iter().find(|record| due.contains(record)).map_or(Ok(()), Err)
+    });
     wait_for_chunks(&s3, PUTS / 2);
     let clock = format!("LD_PRELOAD={} WALL_CLOCK_AHEAD={later}", clock_shim(&s3.cluster));
     s3.run_script_with(&format!("{clock} STEP=delete"), SCRIPT);
 
     skip_time(&mut s3, later + 2 * HOUR);
-    finish_gc(&mut s3, later + 2 * HOUR);
-    for table in [OBJECTS_TABLE, VERSIONS_TABLE] {
+    for table in [OBJECT_GC_TABLE, OBJECTS_TABLE, VERSIONS_TABLE] {
         wait_for_items(&s3, table, 0);
     }
     wait_for_chunks(&s3, 0);
