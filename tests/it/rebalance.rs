@@ -45,13 +45,18 @@ pub(crate) fn cluster_command(cluster: &TestCluster, arguments: &[&str]) -> Comm
     cluster.without_profile().arg("cluster").args(arguments).args(admin).run()
 }
 
-/// Plans a cluster change and commits that plan.
+/// Plans a cluster change and commits that plan. Like an operator, plans again if healing has changed the layout.
 pub(crate) fn change(cluster: &TestCluster, change_args: &[&str]) {
-    let plan = cluster_command(cluster, &[&["change"], change_args].concat()).expect_code(0).text();
-    let name = plan.split("--commit ").nth(1).unwrap_or_else(|| panic!("no --commit in {plan}")).trim().to_owned();
+    let (plan, done) = wait_for("the plan is committed", || {
+        let plan = cluster_command(cluster, &[&["change"], change_args].concat()).expect_code(0).text();
+        let name = plan.split("--commit ").nth(1).unwrap_or_else(|| panic!("no --commit in {plan}")).trim();
+        let done = cluster_command(cluster, &[&["change"], change_args, &["--commit", name]].concat());
+        if done.stderr.contains("by automatic healing was committed first") {
+            return Err(done.stderr);
+        }
+        Ok((plan, done.expect_code(0).text()))
+    });
     assert!(plan.contains("replicas to move: ") && plan.contains("nothing was changed"), "{plan}");
-    let done =
-        cluster_command(cluster, &[&["change"], change_args, &["--commit", &name]].concat()).expect_code(0).text();
     assert!(done.contains("committed on") && done.contains("--admin-dir certs --admin ops`"), "{done}");
     assert_eq!(done.contains("was declared dead"), plan.contains("will be declared dead"), "{plan}{done}");
 }
