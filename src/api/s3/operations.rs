@@ -79,8 +79,8 @@ macro_rules! operations {
 }
 
 operations! {
-    GetObject: GET Object "", ReadOrPublic, objects::get, READ_PARAMETERS, [ENCRYPTION];
-    HeadObject: HEAD Object "", ReadOrPublic, objects::head, READ_PARAMETERS, [ENCRYPTION];
+    GetObject: GET Object "", ReadOrPublic, objects::get, READ_PARAMETERS, [ENCRYPTION, READ_TAGS];
+    HeadObject: HEAD Object "", ReadOrPublic, objects::head, READ_PARAMETERS, [ENCRYPTION, READ_TAGS];
     PutObject: PUT Object "", Write, objects::put, [], [BODY, NEW_OBJECT, CONDITIONS];
     PostObject: POST Bucket "", Write, objects::post,
         ["redirect", "success_action_redirect", "success_action_status", "tagging"], [BODY, NEW_OBJECT];
@@ -186,6 +186,7 @@ const BODY: &[&str] = &["x-amz-checksum-", "x-amz-sdk-checksum-algorithm", "x-am
 const ACL: &[&str] = &["x-amz-acl"];
 /// The response of an operation that lists this header has it too.
 const ENCRYPTION: &[&str] = &[encryption::HEADER];
+const READ_TAGS: &[&str] = &["x-amz-tagging-directive"];
 const NEW_OBJECT: &[&str] = &["x-amz-acl", "x-amz-meta-", "x-amz-tagging", encryption::HEADER];
 const CONDITIONS: &[&str] = &["if-match", "if-none-match"];
 const SOURCE: &[&str] = &[

@@ -89,8 +89,9 @@ def check_policy():
     assert unsigned("GET", "/site/pub/a", {"x-amz-expected-bucket-owner": "1"}).status == 400
 
     # The object is larger than the socket buffers, and another node serves it.
-    s3.put_object(**SITE, Key="pub/large", Body=bytes(16 << 20))
-    download = unsigned("GET", "/site/pub/large", node=1)
+    s3.put_object(**SITE, Key="pub/large", Body=bytes(16 << 20), Tagging="private=1")
+    download = unsigned("GET", "/site/pub/large", {"x-amz-tagging-directive": "ACCESS"}, node=1)
+    assert download.status == 200 and not [name for name in download.headers if "tagging" in name]
     s3.delete_bucket_policy(**SITE)
     denial("GET", "/site/pub/a")
     wait_for(lambda: unsigned("GET", "/site/pub/a", node=1).status == 403)

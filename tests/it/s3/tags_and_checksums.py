@@ -55,6 +55,11 @@ def tags_change_without_changing_the_object():
     refused("InvalidTag", s3.create_multipart_upload, **A, Tagging="a=%3C")
     refused("RequestHeaderSectionTooLarge", s3.put_object, **A, ContentDisposition="x" * 8192)
     assert tags(A) == {"a b": "\xfc+", "empty": ""}
+    mc = client()
+    directive = "x-amz-tagging-directive", "ACCESS"
+    mc.meta.events.register("before-sign.s3", lambda request, **_: request.headers.add_header(*directive))
+    assert mc.get_object(**A)["ResponseMetadata"]["HTTPHeaders"]["x-amz-tagging"] == "a%20b=%C3%BC%2B&empty="
+    assert "x-amz-tagging" not in s3.get_object(**A)["ResponseMetadata"]["HTTPHeaders"]
     largest = {chr(0x4E00 + n) * 128: "\u4e00" * 256 for n in range(10)}
     set_tags(largest.items())
     found = s3.get_object(**A)

@@ -14,6 +14,7 @@ use quorate_model::objects::Object;
 use super::conditions::{ReadCondition, evaluate_read};
 use super::labels::response_headers;
 use super::ranges::ObjectRange;
+use super::tags::set_tags_header;
 use super::versions::{requested_version, set_version, to_version_error};
 use crate::auth::S3Caller;
 use crate::checksum::{Checksum, TYPE_HEADER};
@@ -83,6 +84,10 @@ fn evaluate(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Res
     // Public read access does not include tags.
     if !info.labels.tags.is_empty() && !request.caller.has_public_access() {
         headers.insert("x-amz-tagging-count", info.labels.tags.len().into());
+        // This is an extension of MinIO. Without it, `mc mirror --preserve` silently drops the tags.
+        if request.header("x-amz-tagging-directive") == Some("ACCESS") {
+            set_tags_header(&mut headers, &info.labels.tags);
+        }
     }
     if let Some(count) = range.parts_count {
         headers.insert("x-amz-mp-parts-count", count.into());

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use quorate_model::objects::{LabelError, ObjectError, VersionId, validate_tag};
 
@@ -11,7 +11,7 @@ use super::versions::{requested_version, set_version, to_version_error};
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::query::Query;
 use crate::request::S3Request;
-use crate::response;
+use crate::response::{self, set_header, url_encode};
 use crate::xml::{XmlElement, XmlFields};
 use crate::xml_writer::XmlWriter;
 
@@ -32,6 +32,12 @@ pub(crate) fn describe_tags(tags: &BTreeMap<String, String>) -> Response {
         xml.tag(key, value);
     }
     xml.close().respond()
+}
+
+/// Adds the tags of an object to a response, in the form in which a put takes them.
+pub(super) fn set_tags_header(headers: &mut HeaderMap, tags: &BTreeMap<String, String>) {
+    let pairs: Vec<_> = tags.iter().map(|(key, value)| format!("{}={}", url_encode(key), url_encode(value))).collect();
+    set_header(headers, TAGGING, pairs.join("&"));
 }
 
 pub(crate) async fn put_tags(request: &S3Request) -> S3Result<Response> {
