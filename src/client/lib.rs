@@ -117,7 +117,8 @@
 //! | `record` | Items with individually updatable attributes |
 //! | `row` | Keys with columns grouped in families |
 //! | `item_store` | The `ItemStore` implementation that the data models use |
-//! | `clock` | The local wall clock, against which absolute expiry times are checked |
+//! | `clock` | The cluster's time, against which absolute expiry times are checked |
+//! | `snapshot`, `restore` | The reads of a backup, and the writes of a restore or an import |
 //! | `tables` | Table settings, and operations on all items of a table |
 //! | [`inspect`] | Inspection of each node's local copy of an item |
 //! | `admin` | Administration of one node |
