@@ -6,5 +6,4 @@ mod requests;
 mod routing;
 mod scans;
 mod sessions;
-mod timing;
 mod watches;
