@@ -41,6 +41,7 @@ use crate::{wall_clock_now, *};
 
 pub const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
+const KEYS: TokenKeys = TokenKeys { current: TokenKey::new(1, [1; 16]), previous: None };
 const SEED: u64 = 99;
 const PARTITIONS: u32 = 8;
 /// Time after which a waiting test fails.
@@ -199,7 +200,6 @@ pub struct FakeCluster {
     pub log: Mutex<Vec<LoggedRequest>>,
     /// The milliseconds by which the nodes' clocks are ahead when they write linearizable items.
     pub clock_offset: AtomicI64,
-    keys: TokenKeys,
     counter: AtomicU64,
 }
 
@@ -229,17 +229,8 @@ impl FakeCluster {
         });
         let nodes: Vec<_> = nodes.collect();
         let view = Mutex::new(view_of(&nodes, ""));
-        let keys = TokenKeys { current: TokenKey::new(1, [1; 16]), previous: None };
-        let log = Mutex::default();
-        let cluster = Arc::new(Self {
-            authority,
-            nodes,
-            view,
-            log,
-            clock_offset: AtomicI64::new(0),
-            keys,
-            counter: AtomicU64::new(0),
-        });
+        let cluster =
+            Arc::new(Self { authority, nodes, view, log: Mutex::default(), clock_offset: 0.into(), counter: 0.into() });
         for (node, socket) in cluster.nodes.clone().into_iter().zip(sockets) {
             drop(socket);
             cluster.run(&node, 2).await;
@@ -276,6 +267,11 @@ impl FakeCluster {
 
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|node| *node.address.lock().unwrap()).collect()
+    }
+
+    /// Sets the behavior of all nodes.
+    pub fn set_behavior(&self, behavior: &Behavior) {
+        self.nodes.iter().for_each(|node| node.set_behavior(behavior.clone()));
     }
 
     /// Returns the owners of an address, starting with the preferred coordinator.
@@ -441,17 +437,15 @@ impl FakeCluster {
         let behavior = node.behavior.lock().unwrap().clone();
         let layout = self.layout().id();
         let reject = |code| {
-            sender.try_send(failure_frame(
-                frame.header.correlation,
-                &Failure::new(code, format!("injected {code:?} failure")),
-            ))
+            let failure = Failure::new(code, format!("injected {code:?} failure"));
+            sender.try_send(failure_frame(frame.header.correlation, &failure)).unwrap();
         };
         match behavior {
             Behavior::Unresponsive => return,
-            Behavior::Rejects(code) => return reject(code).unwrap(),
+            Behavior::Rejects(code) => return reject(code),
             Behavior::RejectsNext(code) => {
                 node.set_behavior(Behavior::Healthy);
-                return reject(code).unwrap();
+                return reject(code);
             }
             Behavior::Healthy | Behavior::DropsNextReply | Behavior::CorruptsValues | Behavior::Forwards => {}
         }
@@ -460,62 +454,32 @@ impl FakeCluster {
             && behavior == Behavior::Healthy
             && kind == Kind::Put
         {
-            return reject(FailureCode::Stale).unwrap();
+            return reject(FailureCode::Stale);
         }
-        let reply_frame = |kind, body| {
-            let header = Header::new(kind, frame.header.correlation, 0, layout);
-            let header = if behavior == Behavior::Forwards { header.as_forwarded() } else { header };
-            let header = if is_repeat { header.as_repeat() } else { header };
-            Frame::new(header, body).to_bytes()
-        };
-        let bytes = match put {
-            Some(put) => reply_frame(Kind::PutReply, self.apply(node, &put).to_body()),
-            None if kind == Kind::Update => match self.update(&update.unwrap(), is_repeat) {
-                Ok(reply) => reply_frame(Kind::UpdateReply, reply.to_body()),
-                Err(code) => return reject(code).unwrap(),
+        let request = frame.body.clone();
+        let (reply_kind, body) = match kind {
+            Kind::Put => (Kind::PutReply, self.apply(node, &put.unwrap()).to_body()),
+            Kind::Update => match self.update(&update.unwrap(), is_repeat) {
+                Ok(reply) => (Kind::UpdateReply, reply.to_body()),
+                Err(code) => return reject(code),
             },
-            None if kind == Kind::Get => {
-                let request = GetRequest::decode(frame.body.clone()).unwrap();
-                let reply = self.read(node, &request.address, &behavior);
-                reply_frame(Kind::GetReply, reply.to_body())
+            Kind::Get => {
+                (Kind::GetReply, get(node, &GetRequest::decode(request).unwrap().address, &behavior).to_body())
             }
-            None if kind == Kind::Range => {
-                reply_frame(Kind::RangeReply, range(node, &RangeRequest::decode(frame.body.clone()).unwrap()).to_body())
-            }
-            None if kind == Kind::EmptyPartitions => {
-                reply_frame(Kind::EmptyPartitionsReply, encode_control(&Vec::<PartitionId>::new()))
-            }
-            None if kind == Kind::Inspect => {
-                let reply = inspect(node, &InspectRequest::decode(frame.body.clone()).unwrap());
-                reply_frame(Kind::InspectReply, reply.to_body())
-            }
-            None => {
-                let reply = list(node, &ScanRequest::decode(frame.body.clone()).unwrap());
-                reply_frame(Kind::ScanReply, reply.to_body())
-            }
+            Kind::Range => (Kind::RangeReply, range(node, &RangeRequest::decode(request).unwrap()).to_body()),
+            Kind::EmptyPartitions => (Kind::EmptyPartitionsReply, encode_control(&Vec::<PartitionId>::new())),
+            Kind::Inspect => (Kind::InspectReply, inspect(node, &InspectRequest::decode(request).unwrap()).to_body()),
+            _ => (Kind::ScanReply, list(node, &ScanRequest::decode(request).unwrap()).to_body()),
         };
         if behavior == Behavior::DropsNextReply && kind.is_write() {
             node.set_behavior(Behavior::Healthy);
             return peer.close(CloseCode::Done, "injected connection loss");
         }
+        let header = Header::new(reply_kind, frame.header.correlation, 0, layout);
+        let header = if behavior == Behavior::Forwards { header.as_forwarded() } else { header };
+        let header = if is_repeat { header.as_repeat() } else { header };
         // Like a real node, drop the reply if the stream's queue is full.
-        sender.try_send(bytes).ok();
-    }
-
-    fn read(&self, node: &FakeNode, address: &Address, behavior: &Behavior) -> GetReply {
-        let items = node.items.lock().unwrap();
-        if address.table().is_linearizable() {
-            return RegisterState::of(&items.get(&item_key(address)).cloned().unwrap_or_default(), Hlc::ZERO).read();
-        }
-        let Some(item) = items.get(&item_key(address)) else {
-            let token = version::CausalContext::default().to_token(address, &self.keys);
-            return GetReply { token, versions: Vec::new(), horizon: Hlc::ZERO };
-        };
-        let mut visible = item.visible(wall_clock_now());
-        if *behavior == Behavior::CorruptsValues {
-            visible.live.iter_mut().for_each(|version| version.origin.checksum ^= 1);
-        }
-        GetReply { token: visible.context.to_token(address, &self.keys), versions: visible.live, horizon: Hlc::ZERO }
+        sender.try_send(Frame::new(header, body).to_bytes()).ok();
     }
 
     /// Writes a linearizable item on all nodes. The lock on the first node's items orders concurrent writes.
@@ -537,7 +501,7 @@ impl FakeCluster {
         let seen = match (put.mode, put.token.is_empty()) {
             (WriteMode::DeleteCurrent | WriteMode::Replace, _) => version::CausalContext::of(&item),
             (_, true) => version::CausalContext::default(),
-            (_, false) => version::CausalContext::from_token(&put.token, &put.address, &self.keys).unwrap(),
+            (_, false) => version::CausalContext::from_token(&put.token, &put.address, &KEYS).unwrap(),
         };
         let dot = if let Some(known) = item.versions_of(put.write_id).next() {
             known.dot
@@ -558,7 +522,7 @@ impl FakeCluster {
             node.items.lock().unwrap().insert(key.clone(), item.clone());
             stored.copies.push(StoredCopy { node: node.id, primary: true, fsynced: true });
         }
-        let token = seen.after_write(dot, &item).to_token(&put.address, &self.keys);
+        let token = seen.after_write(dot, &item).to_token(&put.address, &KEYS);
         let versions = u16::try_from(item.visible(wall_clock_now()).live.len()).unwrap();
         PutReply { dot, write_id: put.write_id, versions, token, stored }
     }
@@ -593,6 +557,18 @@ fn status_of(node: &FakeNode) -> NodeStatus {
         unverified: node.is_unverified.load(Ordering::Relaxed),
         ..NodeStatus::sample()
     }
+}
+
+fn get(node: &FakeNode, address: &Address, behavior: &Behavior) -> GetReply {
+    let item = node.items.lock().unwrap().get(&item_key(address)).cloned().unwrap_or_default();
+    if address.table().is_linearizable() {
+        return RegisterState::of(&item, Hlc::ZERO).read();
+    }
+    let mut visible = item.visible(wall_clock_now());
+    if *behavior == Behavior::CorruptsValues {
+        visible.live.iter_mut().for_each(|version| version.origin.checksum ^= 1);
+    }
+    GetReply { token: visible.context.to_token(address, &KEYS), versions: visible.live, horizon: Hlc::ZERO }
 }
 
 /// Returns the causal metadata of the fake node's copy of an item, without the values.

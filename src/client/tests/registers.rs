@@ -1,15 +1,10 @@
 //! Writes to linearizable items: their four results, their write IDs and the options that they reject.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use quorate_protocol::types::WriteId;
-use quorate_protocol::wire::{FailureCode, Kind};
 
-use super::repeats::connected_client;
-use crate::test_util::*;
-use crate::*;
+use super::*;
 
 /// The timeout of the requests that are expected to use it up.
 const SHORT: Duration = Duration::from_secs(1);
@@ -18,14 +13,10 @@ fn item() -> Address {
     Address::new("t.cas".into(), "k".into(), "".into()).unwrap()
 }
 
-async fn start() -> (Arc<FakeCluster>, Client) {
+async fn start_connected() -> (Arc<FakeCluster>, Client) {
     let cluster = FakeCluster::start().await;
     let client = connected_client(&cluster, &item()).await;
     (cluster, client)
-}
-
-fn set_all(cluster: &FakeCluster, behavior: &Behavior) {
-    cluster.nodes.iter().for_each(|node| node.set_behavior(behavior.clone()));
 }
 
 fn condition_failure(error: ClientError) -> ConditionFailure {
@@ -40,7 +31,7 @@ fn unknown_write(error: &ClientError) -> WriteId {
 
 #[tokio::test]
 async fn failed_condition_returns_the_current_value_and_revision() {
-    let (_cluster, client) = start().await;
+    let (_cluster, client) = start_connected().await;
     let absent = client.get(item()).send().await.unwrap();
     assert!(condition_failure(client.delete(item()).if_present().send().await.unwrap_err()).current.is_absent());
     let written = client.put(item(), "a").context(&absent.context).send().await.unwrap();
@@ -57,8 +48,8 @@ async fn failed_condition_returns_the_current_value_and_revision() {
 
 #[tokio::test]
 async fn write_whose_reply_is_lost_is_applied_once() {
-    let (cluster, client) = start().await;
-    set_all(&cluster, &Behavior::DropsNextReply);
+    let (cluster, client) = start_connected().await;
+    cluster.set_behavior(&Behavior::DropsNextReply);
     assert_eq!(client.add(item(), 1).condition(Condition::Absent).send().await.unwrap().sum, 1);
     let requests = cluster.take_requests(Kind::Update);
     assert!(requests.len() > 1 && requests.iter().filter(|request| !request.is_repeat).count() == 1, "{requests:?}");
@@ -84,8 +75,8 @@ async fn late_failure_of_the_first_attempt_is_confirmed_by_a_receipt() {
 
 #[tokio::test]
 async fn refused_write_is_not_applied_unless_its_id_was_supplied() {
-    let (cluster, client) = start().await;
-    set_all(&cluster, &Behavior::Rejects(FailureCode::NotApplied));
+    let (cluster, client) = start_connected().await;
+    cluster.set_behavior(&Behavior::Rejects(FailureCode::NotApplied));
     let id = client.next_write_id();
     let add = || client.add(item(), 1).timeout(SHORT);
     let (own, supplied) = tokio::join!(add().send(), add().write_id(id).send());
@@ -95,14 +86,14 @@ async fn refused_write_is_not_applied_unless_its_id_was_supplied() {
 
 #[tokio::test]
 async fn refusal_after_a_lost_reply_is_unknown_until_resolved() {
-    let (cluster, client) = start().await;
-    set_all(&cluster, &Behavior::DropsNextReply);
+    let (cluster, client) = start_connected().await;
+    cluster.set_behavior(&Behavior::DropsNextReply);
     let (result, ()) = tokio::join!(client.add(item(), 5).send(), async {
         wait_until("the write is applied", || !cluster.log.lock().unwrap().is_empty()).await;
-        set_all(&cluster, &Behavior::Rejects(FailureCode::NotAllowed));
+        cluster.set_behavior(&Behavior::Rejects(FailureCode::NotAllowed));
     });
     let write_id = unknown_write(&result.unwrap_err());
-    set_all(&cluster, &Behavior::Healthy);
+    cluster.set_behavior(&Behavior::Healthy);
     // If this write reused the caller, it would replace the receipt.
     assert_eq!(client.add(item(), 1).send().await.unwrap().sum, 6);
     assert_eq!(client.resolve(item(), write_id).await.unwrap().outcome, Outcome::Added(5));
@@ -110,11 +101,11 @@ async fn refusal_after_a_lost_reply_is_unknown_until_resolved() {
 
 #[tokio::test]
 async fn resolve_cancels_a_write_that_has_no_outcome() {
-    let (cluster, client) = start().await;
+    let (cluster, client) = start_connected().await;
     for behavior in [Behavior::Rejects(FailureCode::QuorumNotMet), Behavior::Unresponsive] {
-        set_all(&cluster, &behavior);
+        cluster.set_behavior(&behavior);
         let write_id = unknown_write(&client.put(item(), "a").timeout(SHORT).send().await.unwrap_err());
-        set_all(&cluster, &Behavior::Healthy);
+        cluster.set_behavior(&Behavior::Healthy);
         assert_eq!(client.resolve(item(), write_id).await.unwrap().outcome, Outcome::Canceled);
         let late = condition_failure(client.put(item(), "a").write_id(write_id).send().await.unwrap_err());
         assert!(late.outcome == Outcome::Canceled && late.current.is_absent());
@@ -124,7 +115,7 @@ async fn resolve_cancels_a_write_that_has_no_outcome() {
 #[tokio::test]
 async fn client_with_a_wrong_clock_is_renumbered_once() {
     for offset in [-86_400_000, 86_400_000] {
-        let (cluster, client) = start().await;
+        let (cluster, client) = start_connected().await;
         cluster.clock_offset.store(offset, Ordering::Relaxed);
         let (first, second) = (client.add(item(), 1).send().await.unwrap(), client.add(item(), 1));
         let other = Address::new("t.cas".into(), "other".into(), "".into()).unwrap();
@@ -136,7 +127,7 @@ async fn client_with_a_wrong_clock_is_renumbered_once() {
 
 #[tokio::test]
 async fn caller_is_reused_by_later_writes_but_not_by_concurrent_ones() {
-    let (_cluster, client) = start().await;
+    let (_cluster, client) = start_connected().await;
     let add = async || client.add(item(), 1).send().await.unwrap().write_id;
     let first = add().await;
     let (second, third) = tokio::join!(add(), add());
@@ -178,7 +169,7 @@ async fn request_for_the_other_kind_of_table_is_not_sent() {
 
 #[tokio::test]
 async fn above_revision_raises_the_revision_and_needs_a_cas_table() {
-    let (_cluster, client) = start().await;
+    let (_cluster, client) = start_connected().await;
     let writes = [client.delete(item()), client.put(item(), "a").write_id(client.next_write_id())];
     for (write, floor) in writes.into_iter().zip([Revision::new(1 << 62), Revision::FLOOR_MAX]) {
         assert!(write.above_revision(floor).send().await.unwrap().revision() > Some(floor));

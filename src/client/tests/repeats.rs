@@ -1,24 +1,6 @@
 //! The repeat flag on the attempts of a write.
 
-use std::time::Duration;
-
-use quorate_protocol::wire::{FailureCode, Kind};
-
-use crate::node::Reachability;
-use crate::test_util::*;
-use crate::*;
-
-/// Returns a client that is connected to every owner of `item`.
-pub(super) async fn connected_client(cluster: &FakeCluster, item: &Address) -> Client {
-    let client = cluster.client().await;
-    wait_until("every owner is connected", || {
-        let map = client.0.map();
-        let partition = map.partition_of(item);
-        map.owners(partition).all(|(_, node)| matches!(node.reachability(partition), Reachability::Up(_)))
-    })
-    .await;
-    client
-}
+use super::*;
 
 fn take_repeat_flags(cluster: &FakeCluster) -> Vec<bool> {
     cluster.take_requests(Kind::Put).iter().map(|request| request.is_repeat).collect()
@@ -29,7 +11,7 @@ fn take_repeat_flags(cluster: &FakeCluster) -> Vec<bool> {
 async fn every_attempt_but_the_first_is_a_repeat() {
     let cluster = FakeCluster::start().await;
     let client = connected_client(&cluster, &address("item")).await;
-    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::RejectsNext(FailureCode::QuorumNotMet)));
+    cluster.set_behavior(&Behavior::RejectsNext(FailureCode::QuorumNotMet));
     let written = client.record(address("item")).set("a", "1").replace_all().send().await.unwrap();
     let flags = take_repeat_flags(&cluster);
     assert!(flags.len() > 3 && flags.iter().filter(|is_repeat| !**is_repeat).count() == 1, "{flags:?}");
@@ -37,10 +19,13 @@ async fn every_attempt_but_the_first_is_a_repeat() {
 }
 
 #[tokio::test]
-async fn write_with_a_supplied_id_is_a_repeat() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
-    client.put(address("item"), "x").write_id(client.next_write_id()).send().await.unwrap();
+async fn write_with_a_supplied_id_is_a_repeat_with_that_id() {
+    let (cluster, client) = start().await;
+    let id = client.next_write_id();
+    for _ in 0..3 {
+        let written = client.put(address("item"), "same").write_id(id).send().await.unwrap();
+        assert_eq!((written.write_id, written.versions), (id, 1));
+    }
     assert!(!take_repeat_flags(&cluster).contains(&false));
 }
 

@@ -1,17 +1,10 @@
 //! Tests of the routing, retries and validation of gets and puts.
 
-use std::time::Duration;
-
-use quorate_protocol::wire::{FailureCode, Kind};
-
-use crate::node::Reachability;
-use crate::test_util::*;
-use crate::*;
+use super::*;
 
 #[tokio::test]
 async fn values_siblings_and_deletes_round_trip() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (_cluster, client) = start().await;
     let cart = address("cart");
     let absent = client.get(cart.clone()).send().await.unwrap();
     assert!(absent.is_absent() && absent.context.has_seen_nothing());
@@ -43,8 +36,7 @@ async fn values_siblings_and_deletes_round_trip() {
 async fn ttl_and_expiry_time_are_stored_and_validated() {
     use quorate_protocol::types::ExpiryError;
     use quorate_protocol::types::limits::TTL_MAX;
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (_cluster, client) = start().await;
     let (item, copy) = (address("session"), address("copy"));
     client.put(item.clone(), "alice").ttl(Duration::from_secs(60)).send().await.unwrap();
     let read = client.get(item).send().await.unwrap();
@@ -58,8 +50,7 @@ async fn ttl_and_expiry_time_are_stored_and_validated() {
 
 #[tokio::test]
 async fn requests_go_to_the_first_owner_and_the_right_shard() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     // The first round establishes all connections.
     for round in 0..2 {
         cluster.log.lock().unwrap().clear();
@@ -79,8 +70,7 @@ async fn requests_go_to_the_first_owner_and_the_right_shard() {
 /// through it would add a hop until the move completes.
 #[tokio::test]
 async fn forwarding_owner_is_tried_last() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     let item = address("item");
     client.put(item.clone(), "x").send().await.unwrap();
     let owners = cluster.owners(&item);
@@ -109,12 +99,11 @@ async fn forwarding_owner_is_tried_last() {
 /// A retry with a new write ID would store the value twice.
 #[tokio::test]
 async fn put_with_lost_reply_is_retried_with_the_same_write_id() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     let item = address("item");
     client.put(address("warm"), "x").send().await.unwrap();
     cluster.log.lock().unwrap().clear();
-    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::DropsNextReply));
+    cluster.set_behavior(&Behavior::DropsNextReply);
     let written = client.put(item.clone(), "once").send().await.unwrap();
     let requests = cluster.take_requests(Kind::Put);
     assert!(requests.len() > 1, "{requests:?}");
@@ -124,20 +113,8 @@ async fn put_with_lost_reply_is_retried_with_the_same_write_id() {
 }
 
 #[tokio::test]
-async fn caller_supplied_write_id_is_used() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
-    let id = client.next_write_id();
-    for _ in 0..3 {
-        let written = client.put(address("item"), "same").write_id(id).send().await.unwrap();
-        assert_eq!((written.write_id, written.versions), (id, 1));
-    }
-}
-
-#[tokio::test]
 async fn stale_client_refreshes_the_layout_and_retries() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     client.put(address("item"), "old").send().await.unwrap();
     let old = client.view().layout;
     cluster.rezone("cellar");
@@ -148,8 +125,7 @@ async fn stale_client_refreshes_the_layout_and_retries() {
 
 #[tokio::test]
 async fn reply_with_newer_layout_triggers_a_background_refresh() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     cluster.rezone("attic");
     // The fake nodes serve gets regardless of the client's layout.
     client.get(address("item")).send().await.unwrap();
@@ -159,16 +135,10 @@ async fn reply_with_newer_layout_triggers_a_background_refresh() {
 #[tokio::test]
 async fn corrupt_version_is_detected_and_another_owner_is_tried() {
     let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
     let item = address("item");
-    client.put(item.clone(), "whole").send().await.unwrap();
     // The retry would skip owners that are not connected yet.
-    wait_until("every owner is connected", || {
-        let map = client.0.map();
-        let partition = map.partition_of(&item);
-        map.owners(partition).all(|(_, node)| matches!(node.reachability(partition), Reachability::Up(_)))
-    })
-    .await;
+    let client = connected_client(&cluster, &item).await;
+    client.put(item.clone(), "whole").send().await.unwrap();
     let owners = cluster.owners(&item);
     owners[0].set_behavior(Behavior::CorruptsValues);
     owners[1].set_behavior(Behavior::CorruptsValues);
@@ -181,11 +151,10 @@ async fn corrupt_version_is_detected_and_another_owner_is_tried() {
 
 #[tokio::test]
 async fn quorum_failure_is_returned_after_trying_each_owner_once() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     client.put(address("warm"), "x").send().await.unwrap();
     cluster.log.lock().unwrap().clear();
-    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::QuorumNotMet)));
+    cluster.set_behavior(&Behavior::Rejects(FailureCode::QuorumNotMet));
     let error = client.put(address("item"), "x").strict().w(3).send().await.unwrap_err();
     assert!(error.is_quorum_not_met(), "{error}");
     let mut nodes: Vec<_> = cluster.take_requests(Kind::Put).iter().map(|requests| requests.node).collect();
@@ -195,9 +164,8 @@ async fn quorum_failure_is_returned_after_trying_each_owner_once() {
 
 #[tokio::test]
 async fn non_retryable_rejection_is_not_retried() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
-    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::BadInput)));
+    let (cluster, client) = start().await;
+    cluster.set_behavior(&Behavior::Rejects(FailureCode::BadInput));
     let error = client.get(address("item")).r(9).send().await.unwrap_err();
     assert_eq!(error.code(), Some(FailureCode::BadInput));
     assert_eq!(cluster.take_requests(Kind::Get).len(), 1);
@@ -205,9 +173,8 @@ async fn non_retryable_rejection_is_not_retried() {
 
 #[tokio::test]
 async fn overloaded_rejection_is_retried() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
-    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::RejectsNext(FailureCode::Overloaded)));
+    let (cluster, client) = start().await;
+    cluster.set_behavior(&Behavior::RejectsNext(FailureCode::Overloaded));
     client.put(address("item"), "x").send().await.unwrap();
     let requests = cluster.take_requests(Kind::Put);
     assert!(requests.windows(2).all(|pair| pair[0].write_id == pair[1].write_id), "{requests:?}");
@@ -215,8 +182,7 @@ async fn overloaded_rejection_is_retried() {
 
 #[tokio::test]
 async fn owner_that_never_replies_is_left_and_then_avoided() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     let item = address("item");
     client.put(item.clone(), "x").send().await.unwrap();
     cluster.owners(&item)[0].set_behavior(Behavior::Unresponsive);
@@ -230,9 +196,8 @@ async fn owner_that_never_replies_is_left_and_then_avoided() {
 
 #[tokio::test]
 async fn timeout_error_includes_the_write_id() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
-    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::Unresponsive));
+    let (cluster, client) = start().await;
+    cluster.set_behavior(&Behavior::Unresponsive);
     let id = client.next_write_id();
     let put = client.put(address("item"), "x").write_id(id).timeout(Duration::from_millis(300));
     let error = put.send().await.unwrap_err().to_string();
@@ -241,8 +206,7 @@ async fn timeout_error_includes_the_write_id() {
 
 #[tokio::test]
 async fn oversized_request_is_rejected_by_the_client() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (_cluster, client) = start().await;
     let error = client.put(address("item"), vec![0; 9 * 1024 * 1024]).send().await.unwrap_err();
     assert!(matches!(error, ClientError::TooLarge { .. }), "{error}");
     let large = vec![7; 3 * 1024 * 1024];
@@ -252,8 +216,7 @@ async fn oversized_request_is_rejected_by_the_client() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_requests_each_receive_their_own_reply() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (_cluster, client) = start().await;
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..256 {
         let client = client.clone();
@@ -272,8 +235,7 @@ async fn concurrent_requests_each_receive_their_own_reply() {
 
 #[tokio::test]
 async fn batch_returns_independent_results_in_request_order() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (_cluster, client) = start().await;
     let mut puts = client.batch();
     puts.extend((0..250).map(|n| client.put(address(&format!("key {n}")), format!("value {n}")).into()));
     let written = puts.with(client.put(address("large"), vec![0; 9 << 20])).send().await;
@@ -291,8 +253,7 @@ async fn batch_returns_independent_results_in_request_order() {
 /// Last-writer-wins ranks versions by the coordinator's timestamp, and ignores the write time that an import preserves.
 #[tokio::test]
 async fn keep_latest_keeps_the_last_writer_wins_winner() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (_cluster, client) = start().await;
     let (cart, long_ago) = (address("cart"), quorate_protocol::types::Hlc::from_bits(1));
     client.put(cart.clone(), "first").send().await.unwrap();
     client.put(cart.clone(), "second").sibling().preserve_time(long_ago).send().await.unwrap();

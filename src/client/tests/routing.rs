@@ -1,14 +1,9 @@
 //! Tests of failover to other nodes when owners are unreachable.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{FailureCode, Kind};
 use tokio::time::Instant;
 
-use crate::test_util::*;
-use crate::*;
+use super::*;
 
 /// Returns a five-node cluster and a client that is connected to all of its nodes.
 async fn five_nodes() -> (Arc<FakeCluster>, Client) {
@@ -117,17 +112,8 @@ async fn restarted_owner_is_preferred_again() {
     }
     client.put(item.clone(), "x").send().await.unwrap();
     cluster.run(&owners[1], 2).await;
-    within("the owner", async {
-        loop {
-            cluster.log.lock().unwrap().clear();
-            client.get(item.clone()).send().await.unwrap();
-            if contacted_nodes(&cluster, Kind::Get) == [owners[1].id] {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    let is_only_contacted = |requests: &[LoggedRequest]| matches!(requests, [only] if only.node == owners[1].id);
+    within("the owner", get_until(&cluster, &client, &item, is_only_contacted)).await;
 }
 
 /// A stopped or partitioned node acknowledges no packets. A request must wait neither for the 12 s idle timeout nor for
@@ -139,16 +125,8 @@ async fn paused_node_is_detected_quickly_and_avoided_until_it_resumes() {
     let owner = cluster.owners(&item)[0].clone();
     let pause = cluster.run_on_own_thread(&owner).await;
     let client = cluster.client().await;
-    let first_is_contacted = async || {
-        loop {
-            cluster.log.lock().unwrap().clear();
-            client.get(item.clone()).send().await.unwrap();
-            if contacted_nodes(&cluster, Kind::Get) == [owner.id] {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
+    let is_only_contacted = |requests: &[LoggedRequest]| matches!(requests, [only] if only.node == owner.id);
+    let first_is_contacted = || get_until(&cluster, &client, &item, is_only_contacted);
     within("a connection to the first owner", first_is_contacted()).await;
 
     pause.pause();
@@ -218,7 +196,7 @@ async fn fault_of_one_owner_does_not_fail_the_request() {
         client.put(item.clone(), "x").send().await.unwrap();
         client.get(item.clone()).send().await.unwrap();
     }
-    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(Unsupported)));
+    cluster.set_behavior(&Behavior::Rejects(Unsupported));
     let refused = within("the refusal", client.get(item).timeout(Duration::from_secs(3_600)).send()).await;
     assert_eq!(refused.map(drop).unwrap_err().code(), Some(Unsupported));
 }

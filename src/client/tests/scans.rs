@@ -1,13 +1,12 @@
 //! Tests of scan pagination and failover.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use quorate_protocol::types::{Address, PartitionId, TableName};
-use quorate_protocol::wire::{FailureCode, PinAction, PinAddress, PinToken, SnapshotRequest};
+use quorate_protocol::types::PartitionId;
+use quorate_protocol::wire::{PinAction, PinAddress, PinToken, SnapshotRequest};
 
-use crate::test_util::*;
-use crate::*;
+use super::*;
 
 async fn scan_all(client: &Client, table: Option<&'static str>) -> Vec<Address> {
     let mut scan = client.scan(table.map(|table| TableName::new(table.into()).unwrap()).as_ref());
@@ -20,9 +19,8 @@ async fn scan_all(client: &Client, table: Option<&'static str>) -> Vec<Address> 
     found
 }
 
-async fn fifty_items() -> (std::sync::Arc<FakeCluster>, Client, BTreeSet<Address>) {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+async fn fifty_items() -> (Arc<FakeCluster>, Client, BTreeSet<Address>) {
+    let (cluster, client) = start().await;
     let mut items = BTreeSet::new();
     for n in 0..50_usize {
         let address = address(&format!("item {n}"));
@@ -66,8 +64,7 @@ async fn scan_continues_when_a_node_stops() {
 
 #[tokio::test]
 async fn scan_lists_only_the_requested_table() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (_cluster, client) = start().await;
     let other = Address::new("other".into(), "k".into(), "s".into()).unwrap();
     client.put(address("mine"), "x").send().await.unwrap();
     client.put(other.clone(), "x").send().await.unwrap();
@@ -77,7 +74,7 @@ async fn scan_lists_only_the_requested_table() {
 #[tokio::test]
 async fn transient_quorum_failure_does_not_abort_a_scan() {
     let (cluster, client, items) = fifty_items().await;
-    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::RejectsNext(FailureCode::QuorumNotMet)));
+    cluster.set_behavior(&Behavior::RejectsNext(FailureCode::QuorumNotMet));
     assert_eq!(scan_all(&client, None).await.len(), items.len());
 }
 

@@ -1,15 +1,13 @@
 //! Tests of connecting, reconnecting and admin sessions.
 
 use std::net::UdpSocket;
-use std::time::Duration;
 
 use quorate_pki::Role;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::version::{TokenKey, TokenKeys};
-use quorate_protocol::wire::{ClusterSpec, FailureCode, Kind};
+use quorate_protocol::wire::ClusterSpec;
 
-use crate::test_util::*;
-use crate::*;
+use super::*;
 
 #[tokio::test]
 async fn connect_succeeds_if_any_seed_node_responds() {
@@ -31,11 +29,8 @@ async fn every_node_that_was_tried_is_in_the_error() {
     let mut options = cluster.options();
     options.timeouts.connect = Duration::from_millis(400);
     cluster.nodes.iter().for_each(|node| node.stop());
-    let error = within("the connection attempt to fail", Client::connect(options.clone()))
-        .await
-        .map(drop)
-        .unwrap_err()
-        .to_string();
+    let failed = within("the connection attempt to fail", Client::connect(options.clone())).await;
+    let error = failed.map(drop).unwrap_err().to_string();
     for address in cluster.addresses() {
         assert!(error.contains(&address.to_string()), "{error}");
     }
@@ -53,32 +48,21 @@ async fn certificate_of_another_cluster_is_rejected() {
 
 #[tokio::test]
 async fn node_restarted_with_different_ports_is_used_again() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     let item = address("item");
     let first = cluster.owners(&item)[0].clone();
     client.put(item.clone(), "x").send().await.unwrap();
     first.stop();
     client.put(item.clone(), "y").send().await.unwrap();
     cluster.run(&first, 3).await;
-    within("the first owner", async {
-        loop {
-            cluster.log.lock().unwrap().clear();
-            client.get(item.clone()).send().await.unwrap();
-            let requests = cluster.take_requests(Kind::Get);
-            if requests.iter().any(|requests| requests.node == first.id) {
-                return assert_eq!(requests[0].shard, partition(&item).as_index() % 3);
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    let is_contacted = |requests: &[LoggedRequest]| requests.iter().any(|request| request.node == first.id);
+    let requests = within("the first owner", get_until(&cluster, &client, &item, is_contacted)).await;
+    assert_eq!(requests[0].shard, partition(&item).as_index() % 3);
 }
 
 #[tokio::test]
 async fn status_accepts_a_node_name_or_id() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     assert_eq!(client.status("n2").await.unwrap().node, cluster.nodes[1].id);
     assert_eq!(client.status(&cluster.nodes[2].id.to_string()).await.unwrap().name, "n3");
     assert!(matches!(client.status("n9").await, Err(ClientError::NoSuchNode(name)) if name == "n9"));
@@ -116,11 +100,7 @@ async fn bootstrap_requests_require_an_admin_certificate() {
 fn client_can_be_used_from_another_runtime() {
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (own_runtime, other_runtime) = (runtime(), runtime());
-    let (_cluster, client) = own_runtime.block_on(async {
-        let cluster = FakeCluster::start().await;
-        let client = cluster.client().await;
-        (cluster, client)
-    });
+    let (_cluster, client) = own_runtime.block_on(start());
     other_runtime.block_on(async { client.put(address("item"), "x").send().await.unwrap() });
     // Requests must fail instead of hanging after the client's runtime has shut down.
     drop(own_runtime);

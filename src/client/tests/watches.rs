@@ -1,20 +1,16 @@
 //! Tests of the routing of long polls, and of their isolation from other requests.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use bytes::Bytes;
 use quorate_model::item_store::TimedItemStore as _;
 use quorate_protocol::latency::PeerRank;
 use quorate_protocol::types::{Consistency, NodeId, PartitionId};
-use quorate_protocol::wire::{ChangesRequest, FailureCode, GetRequest, Kind, LogStart};
+use quorate_protocol::wire::{ChangesRequest, GetRequest, LogStart};
 use quorate_transport::CallError;
 use tokio::time::Instant;
 
+use super::*;
 use crate::connection::LONG_POLLS_MAX;
-use crate::test_util::*;
 use crate::watch::poll_log;
-use crate::{Client, ClientError, ClientItemStore};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -34,8 +30,7 @@ async fn failing_poll(client: Client, node: NodeId, timeout: Duration) -> Client
 
 #[tokio::test]
 async fn unanswered_polls_are_limited_and_do_not_count_against_their_node() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
+    let (cluster, client) = start().await;
     let node = &cluster.nodes[1];
     let connection = || client.0.map().node(node.id).unwrap().connection(PartitionId::new(1));
     wait_until("the shard is connected", || connection().is_some_and(|connection| connection.is_up())).await;
@@ -60,9 +55,8 @@ async fn unanswered_polls_are_limited_and_do_not_count_against_their_node() {
 
 #[tokio::test]
 async fn poll_of_an_unknown_or_unreachable_member_is_forwarded() {
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
-    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::Overloaded)));
+    let (cluster, client) = start().await;
+    cluster.set_behavior(&Behavior::Rejects(FailureCode::Overloaded));
     let map = client.0.map();
     let error = failing_poll(client.clone(), NodeId::new(99), TIMEOUT).await;
     assert!(error.code() == Some(FailureCode::Overloaded) && ClientItemStore::is_unavailable(&error), "{error}");
