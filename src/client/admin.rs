@@ -28,6 +28,7 @@ use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use crate::connection::reply_body;
 use crate::dialer::Dialer;
 use crate::error::ClientError;
 use crate::seeds::fetch_first_view;
@@ -380,7 +381,6 @@ impl AdminClient {
     }
 
     async fn call(&self, kind: Kind, body: Bytes, expected: Kind) -> Result<Bytes, ClientError> {
-        let node = || self.address.to_string();
         let reply = match outcome_check(kind) {
             Some(check) => self.call_change(kind, body, check).await?,
             // The node waits for the other members.
@@ -389,21 +389,8 @@ impl AdminClient {
             }
             None => self.rpc.call(kind, body, self.timeout).await,
         };
-        let frame = reply.map_err(|error| match error {
-            CallError::Rejected(failure) => ClientError::Rejected { node: node(), failure },
-            CallError::Malformed(source) => ClientError::Malformed { node: node(), source },
-            error => ClientError::NoResponse {
-                what: request_name(kind),
-                timeout: self.timeout,
-                attempts: 1,
-                last: format!("{}: {error}", self.address),
-                write_id: None,
-            },
-        })?;
-        if frame.kind() == Some(expected) {
-            return Ok(frame.body);
-        }
-        Err(self.malformed(WireError::Field { what: "reply kind", found: u64::from(frame.header.kind) }))
+        let frame = reply.map_err(|error| ClientError::of_call(kind, self.address.to_string(), self.timeout, error))?;
+        reply_body(frame, expected).map_err(|source| self.malformed(source))
     }
 
     /// Sends a change, and returns its definite result. Fails with `Unconfirmed` if it has none.

@@ -16,7 +16,7 @@ use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
 use quorate_protocol::types::{HostPort, NodeId, PartitionId};
-use quorate_protocol::wire::{Body, ChangesRequest, Frame, Header, Hello, Kind};
+use quorate_protocol::wire::{Body, ChangesRequest, Frame, Header, Hello, Kind, WireError};
 use quorate_transport::{
     CallError, ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, PendingCall, PendingCalls,
     SessionOptions, StreamClass,
@@ -435,6 +435,14 @@ impl Drop for LinkHandler {
         self.dialer.latency.lock().forget(self.port);
         self.calls.fail_all("the client's runtime has stopped");
     }
+}
+
+/// Returns the body of a reply, provided that it has the `expected` kind.
+pub(crate) fn reply_body(frame: Frame, expected: Kind) -> Result<Bytes, WireError> {
+    if frame.kind() != Some(expected) {
+        return Err(WireError::Field { what: "reply kind", found: frame.header.kind.into() });
+    }
+    Ok(frame.body)
 }
 
 /// Converts a time budget to milliseconds for a frame header, clamped to `1..=BUDGET_MS_MAX`.

@@ -11,10 +11,11 @@ use quorate_protocol::ring::{LayoutError, MetadataError};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
 use quorate_protocol::types::{ExpiryError, HostPort, TableKindError, WriteId, plural};
 use quorate_protocol::version::Dot;
-use quorate_protocol::wire::{CursorError, Failure, FailureCode, WireError};
-use quorate_transport::{BindError, SessionError};
+use quorate_protocol::wire::{CursorError, Failure, FailureCode, Kind, WireError};
+use quorate_transport::{BindError, CallError, SessionError};
 
 use crate::ConditionFailure;
+use crate::admin::request_name;
 
 /// An error from a client request. The client has already retried any retryable failure.
 #[derive(Debug, thiserror::Error)]
@@ -116,6 +117,18 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Converts the error of a request that was sent once, to `node`.
+    pub(crate) fn of_call(kind: Kind, node: String, timeout: Duration, error: CallError) -> Self {
+        match error {
+            CallError::Rejected(failure) => Self::Rejected { node, failure },
+            CallError::Malformed(source) => Self::Malformed { node, source },
+            error => {
+                let last = format!("{node}: {error}");
+                Self::NoResponse { what: request_name(kind), timeout, attempts: 1, last, write_id: None }
+            }
+        }
+    }
+
     /// Returns the failure code if a node rejected the request.
     #[must_use]
     pub const fn code(&self) -> Option<FailureCode> {

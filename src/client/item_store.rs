@@ -25,8 +25,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::connection::RequestKind;
 use crate::error::ClientError;
-use crate::request::{check_size, verify_checksums, write};
-use crate::retry::{RequestSpec, RetryingRequest, retry_delay};
+use crate::request::{check_size, read, write};
+use crate::retry::{RetryingRequest, retry_delay};
 use crate::shared::ClientInner;
 use crate::snapshot;
 use crate::watch::poll_log;
@@ -54,14 +54,8 @@ pub struct ClientItemStore {
 impl ClientItemStore {
     /// Creates a handle for reading and writing items through the client, with a separate timeout for each request.
     pub(crate) fn new(shared: &Arc<ClientInner>, request_timeout: Duration) -> Self {
-        Self {
-            shared: shared.clone(),
-            by_model: false,
-            request_timeout,
-            deadline: None,
-            purpose: WritePurpose::Store,
-            snapshot: None,
-        }
+        let shared = shared.clone();
+        Self { shared, by_model: false, request_timeout, deadline: None, purpose: WritePurpose::Store, snapshot: None }
     }
 
     /// Creates a handle for reading and writing items. All of its requests must finish within `timeout` from now.
@@ -95,7 +89,7 @@ impl ClientItemStore {
         }
         let mut retrying = RetryingRequest::for_partition(&self.shared, request.partition, kind, self.next_timeout());
         let decode = |body: Bytes| Ok(ScanReply::decode_for(&request, body)?);
-        retrying.run(RequestSpec { body: &request, reply_kind: Kind::ScanReply, decode }).await
+        retrying.run(&request, Kind::ScanReply, decode).await
     }
 
     fn require_writable(&self, address: &Address) -> Result<(), ClientError> {
@@ -118,13 +112,7 @@ impl ItemStore for ClientItemStore {
         if let Some(snapshot) = &self.snapshot {
             return snapshot.get(self, request).boxed().await;
         }
-        let mut retrying = RetryingRequest::new(&self.shared, &request.address, Kind::Get, None, self.next_timeout());
-        let spec = RequestSpec {
-            body: &request,
-            reply_kind: Kind::GetReply,
-            decode: |body: Bytes| verify_checksums(GetReply::decode(body)?, &request.address),
-        };
-        retrying.run(spec).await
+        read(&self.shared, &request, self.next_timeout()).await
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutReply, ClientError> {
@@ -136,12 +124,7 @@ impl ItemStore for ClientItemStore {
             return snapshot.range(self, request).boxed().await;
         }
         let mut retrying = RetryingRequest::new(&self.shared, &request.first, Kind::Range, None, self.next_timeout());
-        let spec = RequestSpec {
-            body: &request,
-            reply_kind: Kind::RangeReply,
-            decode: |body: Bytes| Ok(RangeReply::decode(body)?),
-        };
-        let mut reply = retrying.run(spec).await?;
+        let mut reply = retrying.run(&request, Kind::RangeReply, |body| Ok(RangeReply::decode(body)?)).await?;
         drop_corrupt_items(&request, &mut reply);
         Ok(reply)
     }
@@ -182,8 +165,7 @@ impl ScanStore for ClientItemStore {
         let mut retrying =
             RetryingRequest::for_partition(&self.shared, request.partition, kind, self.next_timeout() / 2);
         let decode = |body: Bytes| Ok(decode_control(&body, "empty partitions")?);
-        let spec = RequestSpec { body: &request, reply_kind: Kind::EmptyPartitionsReply, decode };
-        retrying.run(spec).await.unwrap_or_default()
+        retrying.run(&request, Kind::EmptyPartitionsReply, decode).await.unwrap_or_default()
     }
 }
 

@@ -12,7 +12,6 @@ use quorate_protocol::types::{Strictness, TableName};
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
-use crate::request::to_versions_unchecked;
 use crate::versions::Versions;
 
 /// One page of results from listing the keys of a table, with the cursor at which to continue.
@@ -65,7 +64,7 @@ pub struct TableScanRequest<'a> {
 impl Client {
     /// Returns a builder that reads a page of the keys, items or rows of `table`, by default the first 100.
     pub fn scan_table(&self, table: &TableName) -> TableScanRequest<'_> {
-        let scan = TableScan { consistency: self.0.quorum_options().read(), ..TableScan::new(table.clone()) };
+        let scan = TableScan { consistency: self.0.quorums.options().read(), ..TableScan::new(table.clone()) };
         TableScanRequest { client: self, scan, has_own_quorum: false, timeout: self.0.timeouts.request }
     }
 
@@ -179,7 +178,7 @@ impl TableScanRequest<'_> {
         let convert = |ScanItem { address, item }| TableItem {
             key: address.key().clone(),
             sort: address.sort().clone(),
-            versions: to_versions_unchecked(item),
+            versions: Versions::from(item),
         };
         Ok(ScanPage { entries: entries.into_iter().map(convert).collect(), next })
     }

@@ -60,6 +60,12 @@ struct NodeConnections {
     error: Option<String>,
 }
 
+impl NodeConnections {
+    fn retry_shards_now(&self) {
+        self.shards.iter().flat_map(|(_, connection)| connection).for_each(|connection| connection.retry_now());
+    }
+}
+
 impl RemoteNode {
     pub(crate) fn new(member: &Member, dialer: Arc<Dialer>, changed: Arc<Notify>) -> Arc<Self> {
         Arc::new(Self {
@@ -107,11 +113,7 @@ impl RemoteNode {
         let mut connections = self.lock();
         if connections.shards.iter().map(|(port, _)| port).eq(ports) {
             // The node is reachable again, so its shard connections can skip their backoff.
-            connections
-                .shards
-                .iter()
-                .filter_map(|(_, connection)| connection.as_ref())
-                .for_each(|connection| connection.retry_now());
+            connections.retry_shards_now();
             return;
         }
         let fresh = ports.iter().map(|port| (*port, None)).collect();
@@ -200,11 +202,7 @@ impl RemoteNode {
     pub(crate) fn retry_now(&self) {
         let connections = self.lock();
         connections.control.iter().for_each(NodeConnection::retry_now);
-        connections
-            .shards
-            .iter()
-            .filter_map(|(_, connection)| connection.as_ref())
-            .for_each(|connection| connection.retry_now());
+        connections.retry_shards_now();
     }
 
     /// Returns the node's name and the reason that its shard for `partition` is unreachable.

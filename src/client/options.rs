@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_model::item_store::QuorumOptions;
 use quorate_pki::Credentials;
 use quorate_protocol::types::{HostPort, Strictness};
 
@@ -58,6 +59,13 @@ pub struct Quorums {
     pub write: Option<u8>,
     /// Whether fallback nodes count toward quorums. Defaults to [`Strictness::Sloppy`].
     pub strictness: Strictness,
+}
+
+impl Quorums {
+    /// Returns the form that requests use, in which zero selects the cluster's default.
+    pub(crate) fn options(self) -> QuorumOptions {
+        QuorumOptions { r: self.read.unwrap_or(0), w: self.write.unwrap_or(0), strictness: self.strictness }
+    }
 }
 
 impl Default for Quorums {

@@ -10,7 +10,6 @@ use quorate_protocol::wire::{Cursor, RangeRequest};
 
 use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
-use crate::request::to_versions_unchecked;
 use crate::shared::ClientInner;
 use crate::versions::Versions;
 
@@ -47,7 +46,7 @@ pub struct Page {
 
 impl<'a> Range<'a> {
     pub(crate) fn new(shared: &'a Arc<ClientInner>, first: Address) -> Self {
-        let consistency = shared.quorum_options().read();
+        let consistency = shared.quorums.options().read();
         let request = RangeRequest { consistency, ..RangeRequest::from(first) };
         Self { shared, request, after: None, has_own_quorum: false, timeout: shared.timeouts.request }
     }
@@ -118,7 +117,7 @@ impl<'a> Range<'a> {
             None => request,
         };
         let ItemsPage { items, last_key, .. } = read_page(&ClientItemStore::new(shared, timeout), request).await?;
-        let item = |(sort, reply)| RangeItem { sort, versions: to_versions_unchecked(reply) };
+        let item = |(sort, reply)| RangeItem { sort, versions: Versions::from(reply) };
         Ok(Page { items: items.into_iter().map(item).collect(), next: last_key.map(Cursor::after) })
     }
 }

@@ -42,7 +42,7 @@ pub struct Record<'a> {
 
 impl<'a> Record<'a> {
     pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address) -> Self {
-        let options = shared.quorum_options();
+        let options = shared.quorums.options();
         let timeout = shared.timeouts.request;
         Self { shared, address, changes: RecordUpdate::default(), options, ttl: None, timeout }
     }

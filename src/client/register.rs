@@ -10,7 +10,6 @@ use quorate_protocol::register::{Change, Condition, Outcome, Revision};
 use quorate_protocol::types::{Address, WriteId};
 use quorate_protocol::wire::{Decision, UpdateRequest};
 
-use crate::request::to_versions_unchecked;
 use crate::shared::ClientInner;
 use crate::{ClientError, ClientItemStore, Versions};
 
@@ -139,6 +138,6 @@ pub(crate) async fn apply(
         None => registers::write_above(store, address, condition, change, revision_floor).await?,
     };
     let Decision { outcome, revision, current: Some(current), .. } = decision else { return Ok(decision) };
-    let failure = ConditionFailure { outcome, revision, current: to_versions_unchecked(current) };
+    let failure = ConditionFailure { outcome, revision, current: Versions::from(current) };
     Err(ClientError::ConditionFailed(Box::new(failure)))
 }

@@ -9,16 +9,15 @@ use quorate_model::item_store::Attempt;
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
 use quorate_protocol::types::{Address, Consistency, Expiry, ExpiryError, Hlc, Strictness, WallTime, WriteId};
-use quorate_protocol::version::Version;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode,
 };
 
 use crate::connection::RequestKind;
 use crate::error::ClientError;
-use crate::retry::{RequestSpec, RetryableFailure, RetryingRequest};
+use crate::retry::{RetryableFailure, RetryingRequest};
 use crate::shared::ClientInner;
-use crate::versions::{Context, Value, Versions, WriteResult};
+use crate::versions::{Context, Versions, WriteResult};
 use crate::{ClientItemStore, register};
 
 /// A builder for a read of one item.
@@ -33,11 +32,7 @@ pub struct Get<'a> {
 
 impl<'a> Get<'a> {
     pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address) -> Self {
-        let quorums = shared.quorums;
-        let request = GetRequest {
-            address,
-            consistency: Consistency { required: quorums.read.unwrap_or(0), strictness: quorums.strictness },
-        };
+        let request = shared.quorums.options().get(address);
         Self { shared, request, ordinary_feature: None, timeout: shared.timeouts.request }
     }
 
@@ -71,48 +66,26 @@ impl<'a> Get<'a> {
 
     /// Sends the read and returns the item's live values and causal context.
     pub async fn send(self) -> Result<Versions, ClientError> {
-        self.send_raw().await.map(to_versions_unchecked)
-    }
-
-    /// Reads the item and returns the node's reply, with its checksums verified.
-    pub(crate) async fn send_raw(self) -> Result<GetReply, ClientError> {
         let Self { shared, request, ordinary_feature, timeout } = self;
         if let Some(feature) = ordinary_feature {
             request.address.table().require_ordinary(feature)?;
         }
-        let mut retrying = RetryingRequest::new(shared, &request.address, Kind::Get, None, timeout);
-        let spec = RequestSpec {
-            body: &request,
-            reply_kind: Kind::GetReply,
-            decode: |body: Bytes| verify_checksums(GetReply::decode(body)?, &request.address),
-        };
-        retrying.run(spec).await
+        read(shared, &request, timeout).await.map(Versions::from)
     }
 }
 
-/// Converts a read reply to `Versions` without checking its checksums. The caller must have checked them already,
-/// unless the reply omits its values.
-pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
-    let value = |version: Version| Value {
-        dot: version.dot,
-        write_id: version.origin.write_id,
-        written_at: version.write_time().wall_time(),
-        hlc: version.write_time(),
-        expires_at: version.lifetime.expires_at.time(),
-        bytes: version.value,
-    };
-    Versions { context: Context::from_token(reply.token), values: reply.versions.into_iter().map(value).collect() }
-}
-
-impl From<GetReply> for Versions {
-    /// Converts the item of an [`ItemChange`](crate::ItemChange) or a store, whose checksums the client has verified.
-    fn from(reply: GetReply) -> Self {
-        to_versions_unchecked(reply)
-    }
+/// Sends a read, with retries.
+pub(crate) async fn read(
+    shared: &Arc<ClientInner>,
+    request: &GetRequest,
+    timeout: Duration,
+) -> Result<GetReply, ClientError> {
+    let decode = |body| verify_checksums(GetReply::decode(body)?, &request.address);
+    RetryingRequest::new(shared, &request.address, Kind::Get, None, timeout).run(request, Kind::GetReply, decode).await
 }
 
 /// Returns the reply if every version in it has a valid end-to-end checksum.
-pub(crate) fn verify_checksums(reply: GetReply, address: &Address) -> Result<GetReply, RetryableFailure> {
+fn verify_checksums(reply: GetReply, address: &Address) -> Result<GetReply, RetryableFailure> {
     match reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
         Some(corrupt) => Err(RetryableFailure::Corrupt(corrupt.dot)),
         None => Ok(reply),
@@ -390,7 +363,5 @@ pub(crate) async fn write(
     check_size(request)?;
     let request_kind = RequestKind { attempt, ..Kind::Put.into() };
     let mut retrying = RetryingRequest::new(shared, &request.address, request_kind, Some(request.write_id), timeout);
-    let spec =
-        RequestSpec { body: request, reply_kind: Kind::PutReply, decode: |body: Bytes| Ok(PutReply::decode(body)?) };
-    retrying.run(spec).await
+    retrying.run(request, Kind::PutReply, |body| Ok(PutReply::decode(body)?)).await
 }

@@ -44,7 +44,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::admin::request_name;
 use crate::attempts::{Attempts, FinishedAttempt, LIVENESS_CHECK_INTERVAL};
 use crate::cluster_map::{Candidate, ClusterMap, NodeChoice, NodeScope, TriedNodes};
-use crate::connection::{RequestKind, random_seed};
+use crate::connection::{RequestKind, random_seed, reply_body};
 use crate::error::ClientError;
 use crate::node::CONNECT_GRACE;
 use crate::shared::ClientInner;
@@ -68,15 +68,6 @@ impl From<WireError> for RetryableFailure {
     fn from(error: WireError) -> Self {
         Self::Malformed(error)
     }
-}
-
-/// Describes a client request to the retry loop: the body to send, the reply type to expect and how to decode the
-/// reply.
-pub(crate) struct RequestSpec<'a, B, R> {
-    pub(crate) body: &'a B,
-    pub(crate) reply_kind: Kind,
-    /// The function that decodes the reply body.
-    pub(crate) decode: R,
 }
 
 /// Drives one client request through retries on different nodes until it succeeds, fails permanently or times out.
@@ -150,16 +141,17 @@ impl<'a> RetryingRequest<'a> {
     /// Sends and retries a write to a linearizable item, and determines whether a failed one may have been applied.
     pub(crate) async fn run_update(mut self, request: &UpdateRequest) -> Result<UpdateReply, WriteError<ClientError>> {
         let decode = |body| Ok(UpdateReply::decode_for(request, body)?);
-        let reply = self.run(RequestSpec { body: request, reply_kind: Kind::UpdateReply, decode }).await;
+        let reply = self.run(request, Kind::UpdateReply, decode).await;
         reply.map_err(|error| self.open_attempts.classify(request.write_id, error.code(), error))
     }
 
     /// Sends and retries the request until it succeeds, fails permanently or times out.
-    pub(crate) async fn run<T, B, R>(&mut self, spec: RequestSpec<'_, B, R>) -> Result<T, ClientError>
-    where
-        B: Body,
-        R: Fn(Bytes) -> Result<T, RetryableFailure>,
-    {
+    pub(crate) async fn run<T>(
+        &mut self,
+        body: &impl Body,
+        reply_kind: Kind,
+        decode: impl Fn(Bytes) -> Result<T, RetryableFailure>,
+    ) -> Result<T, ClientError> {
         loop {
             let now = Instant::now();
             if now >= self.deadline || self.is_too_late_to_retry(now) {
@@ -170,7 +162,7 @@ impl<'a> RetryingRequest<'a> {
                 let partition = self.partition;
                 match map.pick(partition, &self.tried, self.scope(&map)) {
                     NodeChoice::Ready(candidate) => {
-                        self.start_attempt(&map, candidate, &spec).await?;
+                        self.start_attempt(&map, candidate, body).await?;
                         continue;
                     }
                     // No node has replied, so the members may have moved, or only another seed may be reachable.
@@ -186,7 +178,7 @@ impl<'a> RetryingRequest<'a> {
             } else if self.hedge_at.take_if(|at| *at <= now).is_some() {
                 let map = self.shared.map();
                 if let Some(candidate) = self.pick_hedge(&map, now) {
-                    self.start_attempt(&map, candidate, &spec).await?;
+                    self.start_attempt(&map, candidate, body).await?;
                 }
             }
             let Some(FinishedAttempt { candidate, result }) = self.next_finished().await else { continue };
@@ -212,13 +204,7 @@ impl<'a> RetryingRequest<'a> {
                 self.last_failure = Some(format!("{}: replied after the write was retried", candidate.node.name));
                 continue;
             }
-            let decoded = if frame.kind() == Some(spec.reply_kind) {
-                (spec.decode)(frame.body)
-            } else {
-                let found = u64::from(frame.header.kind);
-                Err(RetryableFailure::Malformed(WireError::Field { what: "reply kind", found }))
-            };
-            match decoded {
+            match reply_body(frame, reply_kind).map_err(RetryableFailure::from).and_then(&decode) {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => self.record_bad_reply(&candidate, failure),
             }
@@ -269,16 +255,12 @@ impl<'a> RetryingRequest<'a> {
     }
 
     /// Sends one attempt of the request to `candidate`.
-    async fn start_attempt<T, B, R>(
+    async fn start_attempt(
         &mut self,
         map: &ClusterMap,
         candidate: Candidate,
-        spec: &RequestSpec<'_, B, R>,
-    ) -> Result<(), ClientError>
-    where
-        B: Body,
-        R: Fn(Bytes) -> Result<T, RetryableFailure>,
-    {
+        body: &impl Body,
+    ) -> Result<(), ClientError> {
         let is_write = self.request_kind.kind.is_write();
         if is_write {
             self.request_kind.attempt = self.open_attempts.start();
@@ -291,10 +273,10 @@ impl<'a> RetryingRequest<'a> {
         self.tried.add(&candidate);
         // A repeat of a large request would queue for the same links. A small one may be stuck at the node while the
         // replies to others keep the link busy, so it leaves some time for another node.
-        let is_large = spec.body.body_bytes() > BULK_FRAME_BYTES;
+        let is_large = body.body_bytes() > BULK_FRAME_BYTES;
         let granted = if is_large { self.deadline } else { until };
         let limit = granted.max(self.deadline - remaining / 4);
-        match candidate.connection.start_call(self.request_kind, map.layout_id(), spec.body, granted) {
+        match candidate.connection.start_call(self.request_kind, map.layout_id(), body, granted) {
             Ok(pending) => {
                 self.in_flight.push(candidate, pending, until, limit);
                 Ok(())

@@ -62,7 +62,7 @@ impl Row {
         let family = family.clone();
         let column = column.into();
         let value = value.into();
-        let options = self.client.0.quorum_options();
+        let options = self.client.0.quorums.options();
         let timeout = self.client.0.timeouts.request;
         CellPut { row: self, family, column, value, time: None, options, timeout }
     }
@@ -74,14 +74,14 @@ impl Row {
 
     /// Returns a builder that reads the selected cells, by default the newest of each column.
     pub fn cells(&self, selection: CellSelection) -> Cells<'_> {
-        let options = self.client.0.quorum_options();
+        let options = self.client.0.quorums.options();
         let timeout = self.client.0.timeouts.request;
         Cells { row: self, selection, versions: 1, columns: DEFAULT_COLUMNS, after: None, options, timeout }
     }
 
     /// Deletes all versions of the selected cells and returns the number deleted. Cells written concurrently are kept.
     pub async fn delete(&self, selection: &CellSelection) -> Result<usize, ClientError> {
-        self.store(self.client.0.quorum_options(), self.client.0.timeouts.request)?.delete(selection).await
+        self.store(self.client.0.quorums.options(), self.client.0.timeouts.request)?.delete(selection).await
     }
 
     fn store(&self, options: QuorumOptions, timeout: Duration) -> Result<RowStore<ClientItemStore>, ClientError> {

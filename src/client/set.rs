@@ -109,7 +109,7 @@ impl ValueSet {
         let items = ClientItemStore::new(&self.shared, self.shared.timeouts.request);
         loop {
             let (found, next) =
-                read(&items, &self.first, self.shared.quorum_options(), PAGE_ITEMS, after.as_ref()).await?;
+                read(&items, &self.first, self.shared.quorums.options(), PAGE_ITEMS, after.as_ref()).await?;
             let mut rest = VecDeque::from(found);
             if let Some((value, at)) = rest.pop_front() {
                 return Ok(Some(SetEntry { value, cursor: at, rest, next }));

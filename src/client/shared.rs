@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
-use quorate_model::item_store::QuorumOptions;
 use quorate_model::registers::RegisterSession;
 use quorate_protocol::types::{Hlc, HostPort, WriteId, backoff};
 use tokio::sync::Notify;
@@ -85,12 +84,6 @@ impl ClientInner {
 
     pub(crate) fn map(&self) -> Arc<ClusterMap> {
         self.map.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Returns the client's default quorum options. Zero selects the cluster's default.
-    pub(crate) fn quorum_options(&self) -> QuorumOptions {
-        let quorums = self.quorums;
-        QuorumOptions { r: quorums.read.unwrap_or(0), w: quorums.write.unwrap_or(0), strictness: quorums.strictness }
     }
 
     pub(crate) fn next_write_id(&self) -> WriteId {

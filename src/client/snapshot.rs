@@ -7,16 +7,17 @@ use bytes::Bytes;
 use quorate_model::snapshot::{PinnedItem, SnapshotReader};
 use quorate_protocol::replica::Listing;
 use quorate_protocol::types::{Address, NodeId, PartitionId};
-use quorate_protocol::wire::{Kind, PinAction, SnapshotClass, SnapshotRequest, WireError, decode_control};
+use quorate_protocol::wire::{Kind, PinAction, SnapshotClass, SnapshotRequest, decode_control};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::client::Client;
+use crate::connection::reply_body;
 use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
 use crate::scan::Scan;
 use crate::shared::ClientInner;
-use crate::watch::{call_error, wait_for_route};
+use crate::watch::wait_for_route;
 
 /// The interval at which pins are renewed. A pin that has been idle for three of them yields to a new snapshot.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
@@ -107,11 +108,9 @@ pub(crate) async fn call(
     let is_read = matches!(request, SnapshotRequest::Pin { action: PinAction::Scan { .. } | PinAction::Read(_), .. });
     let deadline = Instant::now() + if is_read { timeout.max(READ_TIME_MAX) } else { timeout };
     let reply = route.connection.call(Kind::Snapshot, shared.map().layout_id(), request, timeout, deadline);
-    let frame = reply.await.map_err(|error| call_error(Kind::Snapshot, &route, timeout, error))?;
+    let node = || route.node.name.clone();
+    let frame = reply.await.map_err(|error| ClientError::of_call(Kind::Snapshot, node(), timeout, error))?;
     let is_scan = matches!(request, SnapshotRequest::Pin { action: PinAction::Scan { .. }, .. });
-    if frame.kind() != Some(if is_scan { Kind::ScanReply } else { Kind::SnapshotReply }) {
-        let source = WireError::Field { what: "reply kind", found: frame.header.kind.into() };
-        return Err(ClientError::Malformed { node: route.node.name.clone(), source });
-    }
-    Ok(frame.body)
+    let expected = if is_scan { Kind::ScanReply } else { Kind::SnapshotReply };
+    reply_body(frame, expected).map_err(|source| ClientError::Malformed { node: node(), source })
 }

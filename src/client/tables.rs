@@ -29,7 +29,7 @@ use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
 use crate::options::Quorums;
 use crate::out_nodes::OutNodes;
-use crate::retry::{RequestSpec, RetryingRequest};
+use crate::retry::RetryingRequest;
 
 /// Maximum number of keys that a table operation processes concurrently.
 const KEY_CONCURRENCY: usize = 16;
@@ -89,12 +89,7 @@ impl Client {
         quorums: Quorums,
         counts: &mut ItemCounts,
     ) -> Result<(), ClientError> {
-        let quorum = QuorumOptions {
-            r: quorums.read.unwrap_or(0),
-            w: quorums.write.unwrap_or(0),
-            strictness: quorums.strictness,
-        };
-        self.for_each_item_of_key(address, ItemAction::Delete, quorum, counts).await
+        self.for_each_item_of_key(address, ItemAction::Delete, quorums.options(), counts).await
     }
 
     async fn for_each_item_of_key(
@@ -208,7 +203,7 @@ impl TableAdmin {
         let mut retrying =
             RetryingRequest::for_partition(shared, partition, Kind::Usage.into(), shared.timeouts.request);
         let decode = |body: Bytes| Ok(decode_usage_reply(&body)?);
-        retrying.run(RequestSpec { body: &UsageRequest { partition }, reply_kind: Kind::UsageReply, decode }).await
+        retrying.run(&UsageRequest { partition }, Kind::UsageReply, decode).await
     }
 
     /// Counts the items and values of a table by scanning it.
@@ -232,7 +227,7 @@ impl TableAdmin {
         while remaining.peek().is_some() {
             let tasks = remaining.by_ref().take(ITEM_CONCURRENCY).map(|address| {
                 let store = ClientItemStore::new(&self.0.0, self.0.0.timeouts.request);
-                let quorum = self.0.0.quorum_options();
+                let quorum = self.0.0.quorums.options();
                 tokio::spawn(async move { keep_latest(&store, quorum, address).await })
             });
             for task in tasks.collect::<Vec<_>>() {
@@ -326,7 +321,7 @@ impl TableAdmin {
                         let client = self.0.clone();
                         tasks.push_back(tokio::spawn(async move {
                             let mut counts = ItemCounts::default();
-                            let quorum = client.0.quorum_options();
+                            let quorum = client.0.quorums.options();
                             let result = client.for_each_item_of_key(&found, action, quorum, &mut counts).await;
                             (counts, result)
                         }));

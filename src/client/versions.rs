@@ -9,8 +9,8 @@ use quorate_model::{StampedValue, WriteStamp};
 use quorate_protocol::register::Revision;
 use quorate_protocol::types::{Expiry, Hlc, WallTime, WriteId};
 use quorate_protocol::version;
-use quorate_protocol::version::{ContextError, Dot};
-use quorate_protocol::wire::{PutReply, StoredCopies};
+use quorate_protocol::version::{ContextError, Dot, Version};
+use quorate_protocol::wire::{GetReply, PutReply, StoredCopies};
 
 /// An opaque causal context that identifies the versions of one item that a client has seen.
 ///
@@ -108,6 +108,21 @@ pub struct Versions {
     pub context: Context,
     /// The live values in ascending dot order. Multiple values are siblings.
     pub values: Vec<Value>,
+}
+
+impl From<GetReply> for Versions {
+    /// Converts the item of an [`ItemChange`](crate::ItemChange) or a store, whose checksums the client has verified.
+    fn from(reply: GetReply) -> Self {
+        let value = |version: Version| Value {
+            dot: version.dot,
+            write_id: version.origin.write_id,
+            written_at: version.write_time().wall_time(),
+            hlc: version.write_time(),
+            expires_at: version.lifetime.expires_at.time(),
+            bytes: version.value,
+        };
+        Self { context: Context::from_token(reply.token), values: reply.versions.into_iter().map(value).collect() }
+    }
 }
 
 impl Versions {

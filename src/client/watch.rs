@@ -10,14 +10,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::feed::{Watch, WatchCursor, WatchError, WatchStart};
 use quorate_protocol::types::{NodeId, PartitionId, TableName};
-use quorate_protocol::wire::{ChangesReply, ChangesRequest, Kind, WireError};
-use quorate_transport::CallError;
+use quorate_protocol::wire::{ChangesReply, ChangesRequest, Kind};
 use tokio::time::{Instant, timeout_at};
 
 use crate::admin::request_name;
 use crate::client::Client;
 use crate::cluster_map::{Candidate, ClusterMap};
-use crate::connection::random_seed;
+use crate::connection::{random_seed, reply_body};
 use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
 use crate::node::{CONNECT_GRACE, Reachability, RemoteNode};
@@ -113,28 +112,12 @@ pub(crate) async fn poll_log(
     let route = wait_for_route(shared, Kind::Changes, request.node, PartitionId::new(request.shard), timeout).await?;
     let timeout = request.wait() + timeout;
     let frame = route.connection.long_poll(shared.map().layout_id(), request, timeout).await;
-    let frame = frame.map_err(|error| call_error(Kind::Changes, &route, timeout, error))?;
+    let frame = frame.map_err(|error| ClientError::of_call(Kind::Changes, route.node.name.clone(), timeout, error))?;
     if shared.map().is_stale(&frame.header) {
         shared.spawn_refresh();
     }
-    let reply = match frame.kind() {
-        Some(Kind::ChangesReply) => ChangesReply::decode(frame.body),
-        _ => Err(WireError::Field { what: "reply kind", found: frame.header.kind.into() }),
-    };
+    let reply = reply_body(frame, Kind::ChangesReply).and_then(ChangesReply::decode);
     reply.map_err(|source| ClientError::Malformed { node: route.node.name.clone(), source })
-}
-
-/// Converts the error of a request that was sent once.
-pub(crate) fn call_error(kind: Kind, route: &Candidate, timeout: Duration, error: CallError) -> ClientError {
-    let node = route.node.name.clone();
-    match error {
-        CallError::Rejected(failure) => ClientError::Rejected { node, failure },
-        CallError::Malformed(source) => ClientError::Malformed { node, source },
-        error => {
-            let last = format!("{node}: {error}");
-            ClientError::NoResponse { what: request_name(kind), timeout, attempts: 1, last, write_id: None }
-        }
-    }
 }
 
 /// Returns a connection to the shard of `target` that has `partition`, or else to a member that can forward to it.
@@ -167,13 +150,8 @@ pub(crate) async fn wait_for_route(
         if Instant::now() >= deadline {
             let unknown = || format!("no member is reachable that could forward to node {target}");
             let last = member.map_or_else(unknown, |node| node.down_reason(partition));
-            return Err(ClientError::NoResponse {
-                what: request_name(kind),
-                timeout,
-                attempts: 0,
-                last,
-                write_id: None,
-            });
+            let what = request_name(kind);
+            return Err(ClientError::NoResponse { what, timeout, attempts: 0, last, write_id: None });
         }
         timeout_at(deadline.min(Instant::now() + interval), changed).await.unwrap_or_default();
     }
