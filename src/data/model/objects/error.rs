@@ -17,10 +17,10 @@ use super::versions::VersionId;
 pub enum ObjectError<E: std::error::Error + 'static> {
     /// The bucket or object name is invalid. No request was sent.
     #[error(transparent)]
-    Name(NameError),
+    Name(#[from] NameError),
     /// The object's headers, metadata or tags are invalid or too large. No request was sent.
     #[error(transparent)]
-    Labels(LabelError),
+    Labels(#[from] LabelError),
     /// The snapshot to restore does not describe a valid object. No request was sent.
     #[error("cannot restore the object because {0}; use another backup")]
     InvalidSnapshot(&'static str),
@@ -115,7 +115,7 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     },
     /// A value in one of the object tables cannot be decoded.
     #[error(transparent)]
-    Record(FormatError),
+    Record(#[from] FormatError),
     /// The head of an object cannot be decoded, and replacing it would destroy a version. Nothing changed.
     #[error("{0}; to give up the current version and keep the older ones, delete the version `null` of the object")]
     UndecodableHead(FormatError),
@@ -128,22 +128,4 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// A request to the item store failed. The object or bucket is unchanged.
     #[error(transparent)]
     Store(Box<E>),
-}
-
-impl<E: std::error::Error + 'static> From<NameError> for ObjectError<E> {
-    fn from(error: NameError) -> Self {
-        Self::Name(error)
-    }
-}
-
-impl<E: std::error::Error + 'static> From<LabelError> for ObjectError<E> {
-    fn from(error: LabelError) -> Self {
-        Self::Labels(error)
-    }
-}
-
-impl<E: std::error::Error + 'static> From<FormatError> for ObjectError<E> {
-    fn from(error: FormatError) -> Self {
-        Self::Record(error)
-    }
 }
