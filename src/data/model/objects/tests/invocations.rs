@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::races::{REQUESTS_MAX, SIZE};
+use super::races::{SIZE, schedules};
 use super::*;
 use crate::item_store::Attempt;
 
@@ -22,10 +22,6 @@ impl Fixture {
         let tags = BTreeMap::from([("tag".to_owned(), value.to_owned())]);
         poll_once(self.objects.set_tags((&self.bucket, &object_name("a")), None, tags)).map(drop)
     }
-
-    fn info(&self) -> ObjectInfo {
-        poll_once(self.objects.open(&self.bucket, &object_name("a"))).unwrap().info().clone()
-    }
 }
 
 /// Returns a store, and its views for the first and the second attempt of one request.
@@ -37,8 +33,8 @@ fn attempts() -> [Fixture; 3] {
 
 #[test]
 fn put_stalled_at_any_step_does_not_undo_a_later_write() {
-    for size in [9, SIZE] {
-        for (requests, deletes) in (0..=REQUESTS_MAX).flat_map(|at| [(at, false), (at, true)]) {
+    for (size, requests) in schedules() {
+        for deletes in [false, true] {
             let [fixture, first, retry] = attempts();
             fixture.put_seed(size, 1);
             let late = fixture.stall(first.put_if(ObjectCondition::None, size, 2), requests, || {
@@ -108,7 +104,7 @@ fn tags_are_not_acknowledged_after_an_attempt_found_no_object() {
     assert!(matches!(retry.set_tag("lost"), Err(ObjectError::NoSuchObject(..))));
     fixture.put_seed(9, 1);
     assert!(matches!(retry.set_tag("lost"), Err(ObjectError::Contended)));
-    assert!(fixture.info().labels.tags.is_empty());
+    assert!(fixture.open().info().labels.tags.is_empty());
 }
 
 #[test]
@@ -121,7 +117,7 @@ fn late_tags_do_not_replace_later_ones_even_if_the_retry_changed_nothing() {
         fixture.set_tag("later").unwrap();
         // A canceled request does not say whether its tags were set.
         assert_eq!(first.set_tag("retried").is_ok(), initial == "initial");
-        assert_eq!(fixture.info().labels.tags["tag"], "later");
+        assert_eq!(fixture.open().info().labels.tags["tag"], "later");
     }
 }
 

@@ -47,12 +47,10 @@ fn operations_take_few_round_trips_in_sequence() {
 #[test]
 fn parts_and_completions_take_few_round_trips_in_sequence() {
     let fixture = Fixture::with_link(0);
-    let name = object_name("a");
     let link = fixture.memory.set_link(None);
     let id = fixture.upload_one_part();
     fixture.memory.set_link(link);
-    let part = fixture.objects.put_part((&fixture.bucket, &name, id), 1, zeros(64 << 10), || Ok(String::new()));
-    assert_eq!(fixture.round_trips(part), 5);
+    assert_eq!(fixture.round_trips(fixture.put_part(id, 1, zeros(64 << 10), "")), 5);
     assert_eq!(fixture.round_trips(fixture.complete(id, ALWAYS)), 8);
 }
 

@@ -1,9 +1,6 @@
 //! Tests of object listings.
 
-use proptest::prelude::*;
-
 use super::*;
-use crate::objects::manifest::{Manifest, ManifestContent};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -88,14 +85,7 @@ fn listing_fetches_all_labels_but_no_inline_content() {
     }
     assert!(fixture.memory.range_bytes() <= 9 * 512);
     let labels = ObjectLabels::with_content_type(&"x".repeat(3_000));
-    let manifest = Manifest {
-        size: 1,
-        etag: String::new(),
-        labels: labels.clone(),
-        content: ManifestContent::Inline("x".into()),
-        is_unconditional: true,
-        generation: None,
-    };
+    let manifest = inline_manifest(labels.clone());
     let address = manifest_address(&fixture.bucket, &object_name("labeled"));
     poll_once(fixture.objects.create_register(address, manifest.encode())).unwrap();
     for _ in 0..3 {

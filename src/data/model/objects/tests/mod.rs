@@ -14,7 +14,6 @@ mod undecodable;
 mod versions;
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::io;
 
 use bytes::Bytes;
@@ -60,21 +59,45 @@ impl Fixture {
 
     fn put(&self, name: &str, content: &Bytes) -> TestResult<ObjectInfo> {
         let etag = || Ok(format!("{:x}", content.len()));
-        poll_once(self.objects.put(
-            (&self.bucket, &object_name(name)),
-            ALWAYS,
-            ObjectLabels::default(),
-            source(content),
-            etag,
-        ))
+        let labels = ObjectLabels::default();
+        poll_once(self.objects.put((&self.bucket, &object_name(name)), ALWAYS, labels, source(content), etag))
     }
 
     fn get(&self, name: &str) -> TestResult<Vec<u8>> {
         read(poll_once(self.objects.open(&self.bucket, &object_name(name)))?, 0..u64::MAX)
     }
 
+    /// Deletes the object `a`, and returns whether it existed.
+    fn delete(&self) -> TestResult<bool> {
+        self.delete_if(ALWAYS)
+    }
+
+    fn delete_if(&self, condition: &ObjectCondition) -> TestResult<bool> {
+        Ok(poll_once(self.objects.delete(&self.bucket, &object_name("a"), condition))? != Deletion::Absent)
+    }
+
+    /// Starts a multipart upload of the object `a`.
+    async fn create_upload(&self) -> u128 {
+        self.objects.create_upload((&self.bucket, &object_name("a")), ObjectLabels::default(), None).await.unwrap()
+    }
+
+    async fn put_part(&self, id: u128, number: u16, content: impl ByteSource, etag: &str) -> TestResult<ListedPart> {
+        self.objects.put_part((&self.bucket, &object_name("a"), id), number, content, || Ok(etag.to_owned())).await
+    }
+
+    fn abort(&self, id: u128) -> TestResult<()> {
+        poll_once(self.objects.abort(&self.bucket, &object_name("a"), id))
+    }
+
     fn collect_garbage(&self) -> GcStats {
         poll_once(self.objects.collect_garbage(&self.bucket)).unwrap()
+    }
+
+    /// Collects after `millis`, and returns the number of chunks that remain.
+    fn chunks_after(&self, millis: u64) -> usize {
+        self.memory.advance(millis);
+        self.collect_garbage();
+        self.memory.count(CHUNKS)
     }
 }
 
@@ -94,6 +117,16 @@ fn source(content: &Bytes) -> impl ByteSource + use<> {
     stream::iter(slices)
 }
 
+/// Streams three chunks and a part of the fourth, and then `rest`.
+fn torn(rest: impl ByteSource) -> impl ByteSource {
+    stream::iter([Ok(Bytes::from(vec![1; 3_500_000]))]).chain(rest)
+}
+
+fn inline_manifest(labels: ObjectLabels) -> manifest::Manifest {
+    let content = manifest::ManifestContent::Inline("x".into());
+    manifest::Manifest { size: 1, etag: String::new(), labels, content, is_unconditional: true, generation: None }
+}
+
 fn bytes(count: usize, seed: usize) -> Bytes {
     (0..count).map(|at| u8::try_from((at / 7 + seed) % 253).unwrap()).collect::<Vec<_>>().into()
 }
@@ -107,16 +140,14 @@ fn objects_of_all_sizes_support_full_and_range_reads() {
         assert_eq!((info.size, info.etag), (size as u64, format!("{size:x}")));
         assert!(fixture.get("a").unwrap() == content, "{size} bytes");
         let (from, until) = (size / 3, size - size / 5);
-        let object = poll_once(fixture.objects.open(&fixture.bucket, &object_name("a"))).unwrap();
+        let object = fixture.open();
         assert_eq!(object.parts(), None, "{size} bytes");
         assert!(read(object, from as u64..until as u64).unwrap() == content[from..until], "a part of {size} bytes");
     }
     assert!(fixture.delete().unwrap());
     assert!(!fixture.delete().unwrap());
     assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
-    fixture.memory.advance(READERS_MS);
-    fixture.collect_garbage();
-    assert_eq!(fixture.memory.count(CHUNKS), 0);
+    assert_eq!(fixture.chunks_after(READERS_MS), 0);
 }
 
 #[test]
@@ -124,8 +155,7 @@ fn replaced_object_stays_readable_for_the_grace_period() {
     let fixture = Fixture::new();
     let (old, new) = (bytes(2_500_000, 1), bytes(2_500_000, 2));
     fixture.put("a", &old).unwrap();
-    let reader = || poll_once(fixture.objects.open(&fixture.bucket, &object_name("a"))).unwrap();
-    let (early, late) = (reader(), reader());
+    let (early, late) = (fixture.open(), fixture.open());
     fixture.put("a", &new).unwrap();
     assert_eq!(fixture.collect_garbage().chunks, 0);
     assert!(read(early, 0..u64::MAX).unwrap() == old);
@@ -138,13 +168,13 @@ fn replaced_object_stays_readable_for_the_grace_period() {
 
 #[test]
 fn slow_download_keeps_a_deleted_object_until_its_lease_ends() {
-    let (fixture, name, content) = (Fixture::new(), object_name("a"), bytes(20 * CHUNK_BYTES, 1));
+    let (fixture, content) = (Fixture::new(), bytes(20 * CHUNK_BYTES, 1));
     fixture.put("a", &content).unwrap();
-    let mut download = poll_once(fixture.objects.open(&fixture.bucket, &name)).unwrap().read(0..u64::MAX);
+    let mut download = fixture.open().read(0..u64::MAX);
     for (number, expected) in content.chunks(CHUNK_BYTES).enumerate() {
         if number == 2 {
             assert_eq!(fixture.memory.count("quorate.object-garbage"), 0, "a current object needs no lease");
-            poll_once(fixture.objects.delete(&fixture.bucket, &name, ALWAYS)).unwrap();
+            fixture.delete().unwrap();
         }
         fixture.memory.advance(READERS_MS / 2);
         assert_eq!(fixture.collect_garbage().chunks, 0);
@@ -193,36 +223,24 @@ fn collector_with_a_cursor_skips_tombstones_until_its_next_full_pass() {
     assert!(collect_after(GcGracePeriods::DEFAULT.full_pass_ms).1 >= 2);
 }
 
-impl Fixture {
-    /// Sends three chunks of the object `a`, and then `rest`. Drops the put if that makes it wait.
-    fn put_torn(&self, rest: impl ByteSource) -> Option<TestResult<ObjectInfo>> {
-        let name = object_name("a");
-        let torn = stream::iter([Ok(Bytes::from(vec![1; 3_500_000]))]).chain(rest);
-        let put = self.objects.put((&self.bucket, &name), ALWAYS, ObjectLabels::default(), torn, || Ok(String::new()));
-        put.now_or_never()
-    }
-}
-
 #[test]
 fn failed_aborted_and_orphaned_uploads_free_a_full_disk_within_minutes() {
     for case in ["failed put", "aborted upload", "deleted bucket"] {
         let fixture = Fixture::new();
         let upload = (case == "aborted upload").then(|| fixture.upload_one_part());
         match case {
-            "failed put" => drop(fixture.put_torn(stream::iter([Err(io::Error::other("reset"))])).unwrap()),
-            "deleted bucket" => assert!(fixture.put_torn(stream::pending()).is_none()),
+            "failed put" => drop(poll_once(fixture.upload("a", torn(stream::iter([Err(io::Error::other("reset"))]))))),
+            "deleted bucket" => assert!(fixture.upload("a", torn(stream::pending())).now_or_never().is_none()),
             _ => {}
         }
         fixture.memory.fill_disk();
         if let Some(upload) = upload {
-            poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), upload)).unwrap();
+            fixture.abort(upload).unwrap();
         } else if case == "deleted bucket" {
             poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
         }
         assert!(fixture.memory.count(CHUNKS) > 0, "{case}");
-        fixture.memory.advance(READERS_MS);
-        fixture.collect_garbage();
-        assert_eq!(fixture.memory.count(CHUNKS), 0, "{case}");
+        assert_eq!(fixture.chunks_after(READERS_MS), 0, "{case}");
     }
 }
 
@@ -231,9 +249,7 @@ fn failed_part_deletes_only_its_own_chunks() {
     let fixture = Fixture::new();
     let id = fixture.upload_one_part();
     let before = fixture.memory.count(CHUNKS);
-    let torn = stream::iter([Ok(Bytes::from(vec![1; 3_500_000])), Err(io::Error::other("reset"))]);
-    let target = (&fixture.bucket, &object_name("a"), id);
-    poll_once(fixture.objects.put_part(target, 1, torn, || Ok(String::new()))).unwrap_err();
+    poll_once(fixture.put_part(id, 1, torn(stream::iter([Err(io::Error::other("reset"))])), "")).unwrap_err();
     assert_eq!(fixture.memory.count(CHUNKS), before);
     assert_eq!(poll_once(fixture.objects.parts(&fixture.bucket, &object_name("a"), id)).unwrap().len(), 1);
 }
@@ -243,7 +259,7 @@ fn chunk_that_arrives_after_the_first_collection_is_deleted_by_the_second() {
     let fixture = Fixture::new();
     let upload = fixture.upload_one_part();
     let extent = poll_once(fixture.objects.parts(&fixture.bucket, &object_name("a"), upload)).unwrap()[0].extent;
-    poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), upload)).unwrap();
+    fixture.abort(upload).unwrap();
     fixture.memory.advance(READERS_MS);
     fixture.collect_garbage();
     let address = extent::chunk_address(extent.id, 0);
@@ -257,35 +273,25 @@ fn chunk_that_arrives_after_the_first_collection_is_deleted_by_the_second() {
 #[test]
 fn chunks_of_an_abandoned_upload_are_collected() {
     let fixture = Fixture::new();
-    assert!(fixture.put_torn(stream::pending()).is_none());
+    assert!(fixture.upload("a", torn(stream::pending())).now_or_never().is_none());
     assert_eq!(fixture.memory.count(CHUNKS), 3);
     assert_eq!(fixture.collect_garbage(), GcStats::default(), "the writer may still be active");
     fixture.memory.advance(IDLE_WRITER_MS);
     assert_eq!(fixture.collect_garbage().abandoned, 1);
-    fixture.memory.advance(DAY);
-    fixture.collect_garbage();
-    assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.object-garbage")), (0, 0));
+    assert_eq!((fixture.chunks_after(DAY), fixture.memory.count("quorate.object-garbage")), (0, 0));
 }
 
 #[test]
 fn put_fails_if_gc_has_abandoned_its_upload() {
     let fixture = Fixture::new();
-    let memory = fixture.memory.clone();
-    let gc = (fixture.objects.clone(), fixture.bucket.clone());
     // The writer stalls after it has received all bytes.
-    let etag = move || {
-        memory.advance(IDLE_WRITER_MS);
-        assert_eq!(poll_once(gc.0.collect_garbage(&gc.1)).unwrap().abandoned, 1);
+    let etag = || {
+        fixture.memory.advance(IDLE_WRITER_MS);
+        assert_eq!(fixture.collect_garbage().abandoned, 1);
         Ok(String::new())
     };
-    let name = object_name("a");
-    let put = fixture.objects.put(
-        (&fixture.bucket, &name),
-        ALWAYS,
-        ObjectLabels::default(),
-        source(&bytes(5_000_000, 1)),
-        etag,
-    );
+    let object = (&fixture.bucket, &object_name("a"));
+    let put = fixture.objects.put(object, ALWAYS, ObjectLabels::default(), source(&bytes(5_000_000, 1)), etag);
     assert!(matches!(poll_once(put), Err(ObjectError::UploadAbandoned)));
     assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
 }
@@ -294,16 +300,10 @@ fn put_fails_if_gc_has_abandoned_its_upload() {
 fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     let fixture = Fixture::new();
     let (name, min_size) = (object_name("a"), usize::try_from(PART_BYTES_MIN).unwrap());
-    let id = poll_once(fixture.objects.create_upload(
-        (&fixture.bucket, &name),
-        ObjectLabels::with_content_type("text/plain"),
-        None,
-    ))
-    .unwrap();
-    let part = |number: u16, content: &Bytes, etag: &str| {
-        let etag = etag.to_owned();
-        poll_once(fixture.objects.put_part((&fixture.bucket, &name, id), number, source(content), || Ok(etag)))
-    };
+    let labels = ObjectLabels::with_content_type("text/plain");
+    let id = poll_once(fixture.objects.create_upload((&fixture.bucket, &name), labels.clone(), None)).unwrap();
+    let part =
+        |number: u16, content: &Bytes, etag: &str| poll_once(fixture.put_part(id, number, source(content), etag));
     let (one, two, three) = (bytes(min_size, 1), bytes(min_size + 7, 2), bytes(5, 3));
     part(3, &three, "three").unwrap();
     part(1, &two, "wrong").unwrap();
@@ -319,47 +319,37 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     };
     let etag_of = |parts: &[ListedPart]| parts.iter().map(|part| part.etag.as_str()).collect::<Vec<_>>().join("-");
     let complete = |parts: &[(u16, &str)]| {
-        poll_once(
-            fixture
-                .objects
-                .complete((&fixture.bucket, &name, id), ALWAYS, &selected(parts), |parts| Ok(etag_of(parts))),
-        )
+        let target = (&fixture.bucket, &name, id);
+        poll_once(fixture.objects.complete(target, ALWAYS, &selected(parts), |parts| Ok(etag_of(parts))))
     };
     assert!(matches!(complete(&[]), Err(ObjectError::InvalidPartOrder)));
     assert!(matches!(complete(&[(2, "two"), (1, "one")]), Err(ObjectError::InvalidPartOrder)));
     assert!(matches!(complete(&[(1, "unknown")]), Err(ObjectError::NoSuchPart(1))));
     assert!(matches!(complete(&[(2, "two"), (3, "three"), (4, "four")]), Err(ObjectError::NoSuchPart(4))));
     let info = complete(&[(1, "one"), (2, "two"), (3, "three")]).unwrap();
-    assert_eq!((info.etag.as_str(), info.labels), ("one-two-three", ObjectLabels::with_content_type("text/plain")));
-    let object = poll_once(fixture.objects.open(&fixture.bucket, &name)).unwrap();
+    assert_eq!((info.etag.as_str(), info.labels), ("one-two-three", labels));
+    let object = fixture.open();
     let sizes = object.parts().unwrap().iter().map(|part| part.size).collect::<Vec<_>>();
     assert_eq!(sizes, [&one, &two, &three].map(|part| part.len() as u64));
     assert!(fixture.get("a").unwrap() == [one, two, three].concat());
     assert_eq!(fixture.memory.count(CHUNKS), 5 + 6 + 1 + 6);
-    fixture.memory.advance(READERS_MS);
-    fixture.collect_garbage();
-    assert_eq!(fixture.memory.count(CHUNKS), 5 + 6 + 1, "the unused attempt is collected");
+    assert_eq!(fixture.chunks_after(READERS_MS), 5 + 6 + 1, "the unused attempt is collected");
     // The client retries after losing the reply.
     assert_eq!(complete(&[(1, "one"), (2, "two"), (3, "three")]).unwrap().etag, "one-two-three");
     assert!(poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap().is_empty());
 
-    poll_once(fixture.objects.delete(&fixture.bucket, &name, ALWAYS)).unwrap();
-    fixture.memory.advance(READERS_MS);
-    fixture.collect_garbage();
-    assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.object-parts.cas")), (0, 0));
+    fixture.delete().unwrap();
+    assert_eq!((fixture.chunks_after(READERS_MS), fixture.memory.count("quorate.object-parts.cas")), (0, 0));
 }
 
 #[tokio::test]
 async fn many_concurrent_parts_all_succeed() {
     for idle_ms in [0, DAY] {
         let fixture = Fixture::new();
-        let (name, content) = (object_name("a"), bytes(9, 1));
-        let id =
-            poll_once(fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None)).unwrap();
+        let id = fixture.create_upload().await;
         fixture.memory.advance(idle_ms);
         fixture.memory.interleave(1);
-        let target = (&fixture.bucket, &name, id);
-        let put = |number| fixture.objects.put_part(target, number, source(&content), || Ok(String::new()));
+        let put = |number| fixture.put_part(id, number, source(&bytes(9, 1)), "");
         for stored in join_all((1..=200).map(put)).await {
             stored.unwrap();
         }
@@ -372,9 +362,9 @@ async fn concurrent_identical_completions_both_succeed() {
     let (fixture, name) = (Fixture::new(), object_name("a"));
     fixture.memory.interleave(4);
     for _ in 0..200 {
-        let id = fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None).await.unwrap();
+        let id = fixture.create_upload().await;
         let (target, selected) = ((&fixture.bucket, &name, id), [PartSelection { number: 1, etag: None }]);
-        fixture.objects.put_part(target, 1, source(&bytes(9, 1)), || Ok("part".to_owned())).await.unwrap();
+        fixture.put_part(id, 1, source(&bytes(9, 1)), "part").await.unwrap();
         let complete = || fixture.objects.complete(target, ALWAYS, &selected, |_| Ok("whole".to_owned()));
         let (one, other) = tokio::join!(complete(), complete());
         assert_eq!((one.unwrap().etag, other.unwrap().etag), ("whole".to_owned(), "whole".to_owned()));
@@ -387,20 +377,14 @@ async fn concurrent_different_completions_leave_one_intact_object() {
     let (fixture, name) = (Fixture::new(), object_name("a"));
     fixture.memory.interleave(4);
     for _ in 0..50 {
-        let id = fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None).await.unwrap();
+        let id = fixture.create_upload().await;
         let target = (&fixture.bucket, &name, id);
         for number in 1..=3 {
-            fixture
-                .objects
-                .put_part(target, number, source(&bytes(9, number.into())), || Ok(String::new()))
-                .await
-                .unwrap();
+            fixture.put_part(id, number, source(&bytes(9, number.into())), "").await.unwrap();
         }
         let complete = async |number: u16| {
-            fixture
-                .objects
-                .complete(target, ALWAYS, &[PartSelection { number, etag: None }], |_| Ok(number.to_string()))
-                .await
+            let parts = [PartSelection { number, etag: None }];
+            fixture.objects.complete(target, ALWAYS, &parts, |_| Ok(number.to_string())).await
         };
         let (one, other) = tokio::join!(complete(1), complete(2));
         assert!(one.is_ok() != other.is_ok());
@@ -414,18 +398,10 @@ async fn concurrent_different_completions_leave_one_intact_object() {
 #[test]
 fn multipart_upload_is_abandoned_only_after_its_idle_period() {
     let fixture = Fixture::new();
-    let name = object_name("a");
-    let begin =
-        || poll_once(fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None)).unwrap();
-    let (idle, aborted) = (begin(), begin());
-    poll_once(fixture.objects.abort(&fixture.bucket, &name, aborted)).unwrap();
-    assert!(matches!(
-        poll_once(fixture.objects.abort(&fixture.bucket, &name, aborted)),
-        Err(ObjectError::NoSuchUpload)
-    ));
-    let put = |id| {
-        poll_once(fixture.objects.put_part((&fixture.bucket, &name, id), 1, source(&bytes(9, 1)), || Ok(String::new())))
-    };
+    let [idle, aborted] = [(); 2].map(|()| poll_once(fixture.create_upload()));
+    fixture.abort(aborted).unwrap();
+    assert!(matches!(fixture.abort(aborted), Err(ObjectError::NoSuchUpload)));
+    let put = |id| poll_once(fixture.put_part(id, 1, source(&bytes(9, 1)), ""));
     assert!(matches!(put(aborted), Err(ObjectError::NoSuchUpload)));
     fixture.memory.advance(IDLE_MULTIPART_MS - 1);
     assert_eq!(fixture.collect_garbage().abandoned, 0);
@@ -443,19 +419,12 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
     assert!(matches!(poll_once(fixture.objects.create_bucket(&fixture.bucket)), Err(ObjectError::BucketExists(_))));
     fixture.put("a", &bytes(9, 1)).unwrap();
     assert!(matches!(poll_once(fixture.objects.delete_bucket(&fixture.bucket)), Err(ObjectError::BucketNotEmpty(_))));
-    poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"), ALWAYS)).unwrap();
+    fixture.delete().unwrap();
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     assert!(matches!(fixture.put("a", &bytes(9, 1)), Err(ObjectError::NoSuchBucket(_))));
     assert!(poll_once(fixture.objects.buckets()).unwrap().is_empty());
     // A writer found the bucket before the delete, and its put was acknowledged afterward.
-    let manifest = manifest::Manifest {
-        size: 1,
-        etag: String::new(),
-        labels: ObjectLabels::default(),
-        content: manifest::ManifestContent::Inline("x".into()),
-        is_unconditional: true,
-        generation: None,
-    };
+    let manifest = inline_manifest(ObjectLabels::default());
     let name = object_name("late");
     poll_once(fixture.objects.commit(commit::Commit::new((&fixture.bucket, &name), ALWAYS, Some(&manifest), None)))
         .unwrap();

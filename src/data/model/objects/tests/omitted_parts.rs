@@ -8,14 +8,12 @@ const PARTS: &str = "quorate.object-parts.cas";
 impl Fixture {
     /// Sends part 1 of an upload of `a`, with one chunk and `seed` as its ETag.
     async fn send_part(&self, id: u128, seed: usize) -> TestResult<ListedPart> {
-        let name = object_name("a");
-        self.objects.put_part((&self.bucket, &name, id), 1, source(&bytes(9, seed)), || Ok(seed.to_string())).await
+        self.put_part(id, 1, source(&bytes(9, seed)), &seed.to_string()).await
     }
 
     /// Starts an upload of `a`, and sends its part once for each of `seeds`.
     fn upload_attempts(&self, seeds: &[usize]) -> u128 {
-        let name = object_name("a");
-        let id = poll_once(self.objects.create_upload((&self.bucket, &name), ObjectLabels::default(), None)).unwrap();
+        let id = poll_once(self.create_upload());
         for seed in seeds {
             poll_once(self.send_part(id, *seed)).unwrap();
         }
@@ -29,13 +27,6 @@ impl Fixture {
         self.objects.complete((&self.bucket, &name, id), ALWAYS, &parts, |_| Ok(seed.to_string())).await
     }
 
-    /// Collects after `millis`, and returns the number of chunks that remain.
-    fn chunks_after(&self, millis: u64) -> usize {
-        self.memory.advance(millis);
-        self.collect_garbage();
-        self.memory.count(CHUNKS)
-    }
-
     /// Asserts that `a` has the bytes of `seed`, and that GC leaves only its chunk.
     #[track_caller]
     fn assert_only(&self, seed: usize) {
@@ -47,11 +38,8 @@ impl Fixture {
 #[test]
 fn omitted_and_torn_attempts_are_collected_even_on_a_full_disk() {
     let fixture = Fixture::new();
-    let name = object_name("a");
     let id = fixture.upload_attempts(&[1, 2, 3]);
-    let torn = stream::iter([Ok(Bytes::from(vec![1; 3_500_000]))]).chain(stream::pending());
-    let killed = fixture.objects.put_part((&fixture.bucket, &name, id), 2, torn, || Ok(String::new()));
-    assert!(killed.now_or_never().is_none());
+    assert!(fixture.put_part(id, 2, torn(stream::pending()), "").now_or_never().is_none());
     let info = poll_once(fixture.complete_with(id, 2)).unwrap();
     assert_eq!(fixture.memory.count(CHUNKS), 3 + 3);
     fixture.memory.fill_disk();

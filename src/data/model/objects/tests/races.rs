@@ -7,6 +7,11 @@ pub(super) const SIZE: usize = manifest::INLINE_BYTES_MAX + 1;
 /// An upper bound on the number of requests of one operation.
 pub(super) const REQUESTS_MAX: usize = 16;
 
+/// Returns each combination of an inline or chunked size and a request at which to stall.
+pub(super) fn schedules() -> impl Iterator<Item = (usize, usize)> {
+    [9, SIZE].into_iter().flat_map(|size| (0..=REQUESTS_MAX).map(move |requests| (size, requests)))
+}
+
 impl Fixture {
     /// Puts the object `a`, with `seed` as its ETag.
     pub(super) async fn put_if(&self, condition: ObjectCondition, size: usize, seed: usize) -> TestResult<ObjectInfo> {
@@ -14,15 +19,9 @@ impl Fixture {
         self.objects.put((&self.bucket, &object_name("a")), &condition, labels, content, etag).await
     }
 
-    pub(super) fn delete(&self) -> TestResult<bool> {
-        poll_once(self.objects.delete(&self.bucket, &object_name("a"), ALWAYS))
-            .map(|deletion| deletion != Deletion::Absent)
-    }
-
     pub(super) fn upload_one_part(&self) -> u128 {
-        let (bucket, name) = (&self.bucket, &object_name("a"));
-        let id = poll_once(self.objects.create_upload((bucket, name), ObjectLabels::default(), None)).unwrap();
-        poll_once(self.objects.put_part((bucket, name, id), 1, source(&bytes(9, 9)), || Ok(String::new()))).unwrap();
+        let id = poll_once(self.create_upload());
+        poll_once(self.put_part(id, 1, source(&bytes(9, 9)), "")).unwrap();
         id
     }
 
@@ -54,7 +53,7 @@ impl Fixture {
 
 #[test]
 fn plain_put_between_etag_and_if_match_fails_it() {
-    for (size, requests) in [9, SIZE].into_iter().flat_map(|size| (0..=REQUESTS_MAX).map(move |at| (size, at))) {
+    for (size, requests) in schedules() {
         let (fixture, mut was_first) = (Fixture::new(), false);
         poll_once(fixture.put_if(ObjectCondition::None, size, 1)).unwrap();
         let result = fixture.stall(fixture.put_if(ObjectCondition::ETag("1".into()), size, 2), requests, || {
@@ -91,9 +90,7 @@ async fn chunks_of_puts_that_lose_a_race_are_collected() {
         let results = join_all((0..WRITERS).map(|seed| fixture.put_if(condition.clone(), SIZE, seed))).await;
         assert_eq!(results.iter().flatten().count(), successes);
         fixture.memory.interleave(0);
-        fixture.memory.advance(READERS_MS);
-        fixture.collect_garbage();
-        assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.objects.cas")), (1, 1));
+        assert_eq!((fixture.chunks_after(READERS_MS), fixture.memory.count("quorate.objects.cas")), (1, 1));
         fixture.get("a").unwrap();
     }
 }
@@ -170,7 +167,7 @@ fn objects_uploads_and_buckets_are_deleted_on_a_full_disk() {
     fixture.memory.fill_disk();
     fixture.put("b", &bytes(9, 1)).unwrap_err();
     assert!(fixture.delete().unwrap());
-    poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), open)).unwrap();
+    fixture.abort(open).unwrap();
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     for buckets in [1, 0] {
         poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
@@ -185,7 +182,7 @@ fn delayed_completion_does_not_apply_after_an_abort() {
     let id = fixture.upload_one_part();
     fixture.memory.delay_next_manifest();
     poll_once(fixture.complete(id, ALWAYS)).unwrap_err();
-    poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), id)).unwrap();
+    fixture.abort(id).unwrap();
     fixture.memory.deliver_delayed();
     assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
 }
@@ -213,9 +210,9 @@ fn slow_put_restores_a_bucket_whose_deletion_was_collected() {
 
 #[test]
 fn part_that_outlives_its_upload_leaves_no_chunks() {
-    let (fixture, name) = (Fixture::new(), object_name("a"));
+    let fixture = Fixture::new();
     let id = fixture.upload_one_part();
-    let part = fixture.objects.put_part((&fixture.bucket, &name, id), 2, source(&bytes(9, 1)), || Ok(String::new()));
+    let part = fixture.put_part(id, 2, source(&bytes(9, 1)), "");
     fixture.stall(part, 2, || assert_eq!(fixture.collect_all(), 0)).unwrap_err();
     assert_eq!(fixture.collect_all(), 0);
 }

@@ -152,8 +152,8 @@ fn restore_keeps_the_deletes_of_clients_but_ignores_fences() {
                 match step {
                     "start" => deletes.since = fixture.memory.now(),
                     "put" => drop(fixture.put("a", &bytes(3, 1)).unwrap()),
-                    "delete" => _ = poll_once(fixture.objects.delete(&fixture.bucket, &name, ALWAYS)).unwrap(),
-                    _ => poll_once(fixture.objects.abort(&fixture.bucket, &name, fixture.upload_one_part())).unwrap(),
+                    "delete" => _ = fixture.delete().unwrap(),
+                    _ => fixture.abort(fixture.upload_one_part()).unwrap(),
                 }
                 fixture.memory.advance(READERS_MS);
                 fixture.collect_garbage();

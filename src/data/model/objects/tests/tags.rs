@@ -2,16 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::races::{REQUESTS_MAX, SIZE};
+use super::races::{REQUESTS_MAX, SIZE, schedules};
 use super::*;
 
 pub(super) fn largest_tags() -> BTreeMap<String, String> {
     ('\u{4e00}'..).take(10).map(|c| (c.to_string().repeat(128), c.to_string().repeat(256))).collect()
-}
-
-/// Returns each combination of an inline or chunked size and a request at which to stall.
-fn schedules() -> impl Iterator<Item = (usize, usize)> {
-    [9, SIZE].into_iter().flat_map(|size| (0..=REQUESTS_MAX).map(move |requests| (size, requests)))
 }
 
 impl Fixture {

@@ -16,21 +16,16 @@ fn overwrite_manifest(fixture: &Fixture, name: &'static [u8], value: &'static [u
     overwrite(fixture, store::with_sort_key(&first_manifest_address(&fixture.bucket), name.into()).unwrap(), value);
 }
 
-fn delete(fixture: &Fixture, condition: &ObjectCondition) -> TestResult<bool> {
-    poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"), condition))
-        .map(|deletion| deletion != Deletion::Absent)
-}
-
 #[test]
 fn delete_and_put_remove_an_undecodable_manifest() {
     for value in [MALFORMED, NEWER] {
         let fixture = Fixture::new();
         overwrite_manifest(&fixture, b"a", value);
         for condition in [ObjectCondition::Absent, ObjectCondition::ETag(String::new())] {
-            assert!(matches!(delete(&fixture, &condition), Err(ObjectError::ConditionFailed(_))));
+            assert!(matches!(fixture.delete_if(&condition), Err(ObjectError::ConditionFailed(_))));
         }
         assert!(matches!(fixture.get("a"), Err(ObjectError::Record(_))));
-        assert!(delete(&fixture, ALWAYS).unwrap());
+        assert!(fixture.delete().unwrap());
         assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
         for size in [1, 100_000] {
             overwrite_manifest(&fixture, b"a", value);
@@ -54,9 +49,8 @@ fn gc_keeps_the_chunks_that_an_undecodable_manifest_may_reference() {
             fixture.collect_garbage();
         }
         assert_eq!(fixture.memory.count(CHUNKS), 2);
-        delete(&fixture, ALWAYS).unwrap();
-        fixture.collect_garbage();
-        assert_eq!(fixture.memory.count(CHUNKS), 0);
+        fixture.delete().unwrap();
+        assert_eq!(fixture.chunks_after(0), 0);
     }
 }
 
@@ -71,7 +65,7 @@ fn bucket_deletion_removes_malformed_manifests_but_names_a_newer_one() {
     let refused = poll_once(fixture.objects.delete_bucket(&fixture.bucket));
     assert!(matches!(refused, Err(ObjectError::BucketHasNewerObject(name)) if name == "a"));
     assert_eq!(fixture.memory.count(OBJECTS_TABLE), 3);
-    delete(&fixture, ALWAYS).unwrap();
+    fixture.delete().unwrap();
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
     assert!(poll_once(fixture.objects.gc_buckets()).0.is_empty());
@@ -127,11 +121,8 @@ fn lost_chunks_are_traced_to_objects_and_uploads_around_lost_records() {
     let affected = poll_once(fixture.objects.affected_objects(&lost));
     assert_eq!(affected.errors, [""; 0]);
     for (address, object) in expected {
-        assert_eq!(
-            affected.get(&address).as_ref().map(|object| (object.name.as_str(), object.upload)),
-            object,
-            "{address:?}"
-        );
+        let found = affected.get(&address);
+        assert_eq!(found.as_ref().map(|object| (object.name.as_str(), object.upload)), object, "{address:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::types::{Hlc, OBJECTS_TABLE, VERSIONS_TABLE};
 
 use super::links::zeros;
-use super::races::{REQUESTS_MAX, SIZE};
+use super::races::{REQUESTS_MAX, SIZE, schedules};
 use super::tags::largest_tags;
 use super::undecodable::{MALFORMED, NEWER, overwrite};
 use super::*;
@@ -260,7 +260,7 @@ fn racing_writers_of_several_nodes_each_get_a_version() {
 
 #[test]
 fn attempts_of_one_request_add_one_version_and_return_its_id() {
-    for (size, requests) in [9, SIZE].into_iter().flat_map(|size| (0..=REQUESTS_MAX).map(move |at| (size, at))) {
+    for (size, requests) in schedules() {
         let fixture = Fixture::versioned();
         let old = fixture.add(size, 1);
         let first = fixture.attempt("request", Attempt::First);
@@ -373,8 +373,8 @@ fn uploads_that_add_no_version_cause_no_search_of_older_ones() {
     let before = fixture.memory.range_bytes();
     let upload = fixture.upload_one_part();
     poll_once(fixture.complete(upload, &ObjectCondition::Absent)).unwrap_err();
-    poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), upload)).unwrap();
-    assert!(fixture.put_torn(stream::pending()).is_none());
+    fixture.abort(upload).unwrap();
+    assert!(fixture.upload("a", torn(stream::pending())).now_or_never().is_none());
     for attempt in [Attempt::First, Attempt::Repeat] {
         fixture.attempt("request", attempt).add(SIZE, 0);
     }
@@ -386,8 +386,7 @@ fn uploads_that_add_no_version_cause_no_search_of_older_ones() {
 fn omitted_part_is_collected_if_the_completion_dies_after_its_commit() {
     let fixture = Fixture::versioned();
     let upload = fixture.upload_one_part();
-    let target = (&fixture.bucket, &object_name("a"), upload);
-    poll_once(fixture.objects.put_part(target, 2, source(&bytes(9, 1)), || Ok(String::new()))).unwrap();
+    poll_once(fixture.put_part(upload, 2, source(&bytes(9, 1)), "")).unwrap();
     fixture.memory.delay_next_manifest();
     poll_once(fixture.complete(upload, ALWAYS)).unwrap_err();
     fixture.memory.deliver_delayed();
