@@ -1,11 +1,12 @@
 //! Sample reports for tests.
 
 use quorate_protocol::replica::inspection::{InspectedReplica, Inspection, ReplicaContents, ReplicaReport};
-use quorate_protocol::ring::{ClusterMetadata, KeyHash, Layout, Member, RingParameters, Roster};
+use quorate_protocol::ring::{ClusterMetadata, KeyHash, Layout, OutNode, RingParameters, Roster, replan};
 use quorate_protocol::types::{ActorId, Address, ClusterId, Hlc, NodeId, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
-use quorate_protocol::wire::{NodeStatus, PeerStatus};
+use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy, PeerStatus};
 
+use crate::member_report::MemberReport;
 use crate::member_status::MemberStatus;
 
 /// Returns the status report of a healthy node.
@@ -42,17 +43,33 @@ pub fn member(node: u128, status: Result<NodeStatus, String>) -> MemberStatus {
     MemberStatus { name, node: Some(NodeId::new(node)), address, zone: String::new(), status }
 }
 
-/// Returns the roster entry of the node `id`, which is also its port.
+/// Returns a replica of 100 bytes that is not moving.
 #[must_use]
-pub fn roster_member(id: u16) -> Member {
-    let address = ([127, 0, 0, 1], id).into();
-    Member { id: NodeId::new(id.into()), name: format!("n{id}"), zone: String::new(), weight: 1, address }
+pub fn owned_copy(partition: PartitionId) -> PartitionCopy {
+    let role = "owner".to_owned();
+    PartitionCopy { partition, bytes: 100, role, unverified: false, is_moving: false, waits_for: Vec::new() }
+}
+
+/// Returns the report of a member that owns exactly the partitions that `layout` assigns to it.
+#[must_use]
+pub fn report(layout: &Layout, node: NodeId) -> MemberReport {
+    let moves = Some(NodeMoves { layout: layout.id(), copies: layout.owned_by(node).map(owned_copy).collect() });
+    MemberReport { moves, parameters: Some(layout.parameters()), ..MemberReport::default() }
+}
+
+/// Returns the automatic layout that follows `layout` when its last node is taken out.
+#[must_use]
+pub fn with_last_node_out(layout: &Layout, out: OutNode) -> Layout {
+    let (last, others) = layout.layout_nodes().split_last().expect("a layout has nodes");
+    let mut state = layout.healing().clone();
+    state.out.insert(last.node, out);
+    layout.next_automatic(others.to_vec(), replan(layout, others), state).expect("enough nodes remain")
 }
 
 /// Returns the metadata of a new cluster with three nodes and four partitions.
 #[must_use]
 pub fn metadata() -> ClusterMetadata {
-    let roster = Roster::new((1..4).map(roster_member).collect()).expect("the members are distinct");
+    let roster = Roster::sample(1..4);
     let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
     let layout = Layout::initial(&roster, parameters).expect("the parameters are valid");
     ClusterMetadata::initial(&roster, layout).expect("the layout has the members of the roster")

@@ -1,16 +1,15 @@
 //! Tests of the findings that depend on long times, large clusters or moves. `tests/it/findings.rs` has the others.
 
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::ring::{DownCause, Member, OutNode, OutStage, RingParameters, replan};
+use quorate_protocol::ring::{DownCause, Member, OutNode, OutStage, RingParameters};
 use quorate_protocol::settings::{ClusterSettings, Setting};
 use quorate_protocol::types::{PartitionId, WallTime};
 use quorate_protocol::wire::{
-    ClientCertificate, NodeMoves, PartitionCopy, PeerStatus, RejectedPeer, RejectionReason, decode_control,
-    encode_control,
+    ClientCertificate, PartitionCopy, PeerStatus, RejectedPeer, RejectionReason, decode_control, encode_control,
 };
 
 use super::*;
-use crate::test_util::{member, peer, roster_member, status};
+use crate::test_util::{member, owned_copy, peer, report, status, with_last_node_out};
 
 /// A cluster of 64 partitions in which every member responds, until a test changes its report.
 struct Sample {
@@ -24,24 +23,14 @@ struct Sample {
 impl Sample {
     /// Creates one node for each character of `zones`, where `-` is no zone.
     fn new(zones: &str, replicas: u8) -> Self {
-        let listed = |(n, zone): (u16, char)| Member { zone: zone.to_string().replace('-', ""), ..roster_member(n) };
+        let listed = |(n, zone): (u16, char)| Member { zone: zone.to_string().replace('-', ""), ..Member::sample(n) };
         let roster = Roster::new((1..).zip(zones.chars()).map(listed).collect()).unwrap();
         let parameters = RingParameters { partitions: 64, replicas, hash_seed: 1 };
         let layout = Layout::initial(&roster, parameters).unwrap();
         let mut members = Vec::new();
         let mut reports = BTreeMap::new();
         for Member { id, name, .. } in roster.members() {
-            let copies = layout.owned_by(*id).map(|partition| PartitionCopy {
-                partition,
-                bytes: 0,
-                role: "owner".to_owned(),
-                unverified: false,
-                is_moving: false,
-                waits_for: Vec::new(),
-            });
-            let moves = Some(NodeMoves { layout: layout.id(), copies: copies.collect() });
-            reports
-                .insert(*id, MemberReport { status: None, moves, parameters: Some(parameters), rejoin_source: None });
+            reports.insert(*id, report(&layout, *id));
             let status = NodeStatus { node: *id, name: name.clone(), ..status() };
             members.push(member(id.as_u128(), Ok(status)));
         }
@@ -82,6 +71,10 @@ impl Sample {
         findings(&self.observation()).into_iter().filter(|finding| finding.kind == kind).collect()
     }
 
+    fn severity(&self, kind: FindingKind) -> Option<Severity> {
+        self.findings(kind).first().map(|finding| finding.severity)
+    }
+
     fn summaries(&self, kind: FindingKind) -> Vec<String> {
         self.findings(kind).into_iter().map(|finding| finding.summary).collect()
     }
@@ -92,7 +85,7 @@ fn clock_skew_is_a_warning_after_one_minute_and_critical_after_five() {
     let mut sample = Sample::new("---", 3);
     for (seconds, expected) in [(37, None), (-120, Some(Severity::Warning)), (301, Some(Severity::Critical))] {
         sample.status(1).clock_skew_ms = seconds * 1_000;
-        assert_eq!(sample.findings(FindingKind::ClockSkew).first().map(|finding| finding.severity), expected);
+        assert_eq!(sample.severity(FindingKind::ClockSkew), expected);
     }
 }
 
@@ -365,10 +358,7 @@ fn certificate_becomes_a_warning_and_then_critical() {
     let mut sample = Sample::new("---", 3);
     for (days, severity) in [(30, None), (29, Some(Severity::Warning)), (6, Some(Severity::Critical))] {
         sample.status(2).health.certificate_expires_in = Some(Duration::from_hours(24 * days));
-        assert_eq!(
-            sample.findings(FindingKind::NodeCertificateExpiring).first().map(|finding| finding.severity),
-            severity
-        );
+        assert_eq!(sample.severity(FindingKind::NodeCertificateExpiring), severity);
     }
 }
 
@@ -466,15 +456,9 @@ fn broken_links_of_an_out_node_prevent_a_stop_only_while_it_is_in_a_replica_set(
     let mut sample = Sample::new("-----", 3);
     let first = sample.layout.clone();
     let out = NodeId::new(5);
-    let mut state = first.healing().clone();
-    state.out.insert(out, OutNode::new(0, 0, DownCause::ShardLinks));
-    let nodes = &first.layout_nodes()[..4];
-    sample.layout = first.next_automatic(nodes.to_vec(), replan(&first, nodes), state).unwrap();
+    sample.layout = with_last_node_out(&first, OutNode::new(0, 0, DownCause::ShardLinks));
     for node in 1..5 {
-        let copy = sample.copies(node)[0].clone();
-        let owned = sample.layout.owned_by(NodeId::new(node));
-        let copies = owned.map(|partition| PartitionCopy { partition, ..copy.clone() }).collect();
-        *sample.copies(node) = copies;
+        *sample.copies(node) = sample.layout.owned_by(NodeId::new(node)).map(owned_copy).collect();
     }
     sample.status(5).peers = (1..5).map(|node| peer(node, "unreachable")).collect();
     assert!(sample.can_stop(&[1]));
@@ -496,10 +480,7 @@ fn out_node_is_critical_only_after_three_days_or_if_its_rebuild_is_blocked() {
     let first = sample.layout.clone();
     let dead = NodeId::new(5);
     let copies = first.owned_by(dead).count() as u64;
-    let mut state = first.healing().clone();
-    state.out.insert(dead, OutNode::new(0, copies, DownCause::Disk));
-    let nodes = &first.layout_nodes()[..4];
-    sample.layout = first.next_automatic(nodes.to_vec(), replan(&first, nodes), state).unwrap();
+    sample.layout = with_last_node_out(&first, OutNode::new(0, copies, DownCause::Disk));
     sample.status(5).health.disk_failed_for = Some(Duration::ZERO);
     assert_eq!(
         sample.summaries(FindingKind::NodeOut),
@@ -557,10 +538,8 @@ fn rejected_peers_are_merged_and_bounded_with_clones_first() {
 fn out_node_that_only_a_person_can_write_off_pages_after_an_hour_with_the_command() {
     let node_out = |stage, minutes: u64| {
         let mut sample = Sample::new("------", 3).with_settings();
-        let mut state = sample.layout.healing().clone();
-        state.out.insert(NodeId::new(6), OutNode { stage, ..OutNode::new(0, 0, DownCause::Unreachable) });
-        let nodes = sample.layout.layout_nodes()[..5].to_vec();
-        sample.layout = sample.layout.next_automatic(nodes.clone(), replan(&sample.layout, &nodes), state).unwrap();
+        sample.layout =
+            with_last_node_out(&sample.layout, OutNode { stage, ..OutNode::new(0, 0, DownCause::Unreachable) });
         (1..5).for_each(|node| sample.status(node).health.reported_at_ms = minutes * 60_000);
         sample.stop(5);
         sample.stop(6);

@@ -3,41 +3,29 @@
 use std::time::Duration;
 
 use quorate_protocol::ring::{
-    DownCause, Layout, LayoutNode, MemberRegistry, OutNode, Removal, RemovedBy, RingParameters, Roster, replan,
+    DownCause, Layout, LayoutNode, MemberRegistry, OutNode, Removal, RemovedBy, RingParameters, Roster,
 };
-use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
+use quorate_protocol::wire::{NodeStatus, PartitionCopy};
 
 use super::*;
-use crate::test_util::{self, roster_member};
+use crate::test_util;
 
 /// Returns the metadata of a three-node cluster to which a fourth node was added.
 fn grown() -> ClusterMetadata {
     let first = test_util::metadata();
     let layout_node = |id: u128| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 };
     let layout = first.layout().next((1..5).map(layout_node).collect(), Vec::new(), "ann").unwrap();
-    let roster = Roster::new((1..5).map(roster_member).collect()).unwrap();
+    let roster = Roster::sample(1..5);
     first.next(MemberRegistry::default().with_roster(layout.id(), &roster), layout).unwrap()
 }
 
 /// Returns the reports of members that own exactly the partitions that `layout` assigns to them.
 fn reports_for(layout: &Layout, nodes: impl Iterator<Item = u128>) -> BTreeMap<NodeId, MemberReport> {
-    let copy = |partition| PartitionCopy {
-        partition,
-        bytes: 100,
-        role: "owner".to_owned(),
-        unverified: false,
-        is_moving: false,
-        waits_for: Vec::new(),
-    };
-    let reports = |id: u128| {
-        let copies = layout.owned_by(NodeId::new(id)).map(copy).collect();
-        let moves = Some(NodeMoves { layout: layout.id(), copies });
-        (
-            NodeId::new(id),
-            MemberReport { status: None, moves, parameters: Some(layout.parameters()), rejoin_source: None },
-        )
-    };
-    nodes.map(reports).collect()
+    nodes.map(NodeId::new).map(|node| (node, test_util::report(layout, node))).collect()
+}
+
+fn learner(partition: PartitionId, bytes: u64) -> PartitionCopy {
+    PartitionCopy { bytes, role: "learner".to_owned(), is_moving: true, ..test_util::owned_copy(partition) }
 }
 
 #[test]
@@ -57,10 +45,7 @@ fn out_node_is_rebuilt_once_no_partition_can_count_on_it() {
     let metadata = grown();
     let before = metadata.layout();
     let out = NodeId::new(4);
-    let mut state = before.healing().clone();
-    state.out.insert(out, OutNode::new(0, 3, DownCause::Disk));
-    let nodes = &before.layout_nodes()[..3];
-    let layout = before.next_automatic(nodes.to_vec(), replan(before, nodes), state).unwrap();
+    let layout = test_util::with_last_node_out(before, OutNode::new(0, 3, DownCause::Disk));
     assert!(rebuilt_nodes(&layout, &reports_for(before, 1..4)).is_empty(), "the moves have not begun");
 
     let mut reports = reports_for(&layout, 1..4);
@@ -84,14 +69,8 @@ fn text_names_blocking_and_unresponsive_members() {
     let metadata = grown();
     let mut reports = reports_for(metadata.previous_layout().unwrap(), 1..5);
     let to = metadata.layout().owned_by(NodeId::new(4)).next().unwrap();
-    reports.get_mut(&NodeId::new(4)).unwrap().moves.as_mut().unwrap().copies.push(PartitionCopy {
-        partition: to,
-        bytes: 40,
-        role: "learner".to_owned(),
-        unverified: false,
-        is_moving: true,
-        waits_for: vec![NodeId::new(2)],
-    });
+    let copy = PartitionCopy { waits_for: vec![NodeId::new(2)], ..learner(to, 40) };
+    reports.get_mut(&NodeId::new(4)).unwrap().moves.as_mut().unwrap().copies.push(copy);
     reports.insert(NodeId::new(3), MemberReport::default());
     let progress = ChangeProgress::new(&metadata, &reports);
     assert_eq!(progress.bytes_transferred, 40);
@@ -122,14 +101,7 @@ fn reports_during_transfer(
         let is_same = |partition| before.owners(partition).eq(layout.owners(partition));
         moves.copies.iter_mut().for_each(|copy| copy.is_moving = !is_same(copy.partition));
         let new = layout.owned_by(*node).filter(|partition| !before.is_owner(*partition, *node));
-        moves.copies.extend(new.map(|partition| PartitionCopy {
-            partition,
-            bytes: 10,
-            role: "learner".to_owned(),
-            unverified: false,
-            is_moving: true,
-            waits_for: Vec::new(),
-        }));
+        moves.copies.extend(new.map(|partition| learner(partition, 10)));
     }
     reports
 }
@@ -144,11 +116,10 @@ fn paused_or_resumed_change_is_incomplete_until_replicas_arrive() {
     let metadata = grown();
     let suspended = paused(&metadata, true);
     for later in [paused(&suspended, false), suspended] {
-        let reports = reports_during_transfer(metadata.previous_layout().unwrap(), &later, 1..5);
+        let mut reports = reports_during_transfer(metadata.previous_layout().unwrap(), &later, 1..5);
         let progress = ChangeProgress::new(&later, &reports);
         assert_eq!((progress.copies, progress.moved(), progress.is_done()), (3, 0, false));
         // The change is also incomplete if the new owner does not respond.
-        let mut reports = reports;
         reports.insert(NodeId::new(4), MemberReport::default());
         assert!(!ChangeProgress::new(&later, &reports).is_done(), "{}", text(&later, &reports));
         assert!(ChangeProgress::new(&later, &reports_for(later.layout(), 1..5)).is_done());
@@ -203,7 +174,7 @@ fn text_suggests_accept_loss_if_most_owners_are_dead() {
             current.layout().layout_nodes().iter().filter(|layout_node| layout_node.node != NodeId::new(dead)).cloned();
         let layout_node = LayoutNode { node: NodeId::new(new.into()), zone: String::new(), weight: 1 };
         let layout = current.layout().next(remaining.chain([layout_node]).collect(), Vec::new(), "ann").unwrap();
-        let registry = registry.with_roster(layout.id(), &Roster::new(vec![roster_member(new)]).unwrap());
+        let registry = registry.with_roster(layout.id(), &Roster::sample([new]));
         current.next(registry, layout).unwrap()
     };
     let first = test_util::metadata();
@@ -218,11 +189,8 @@ fn text_suggests_accept_loss_if_most_owners_are_dead() {
         let accepted = [1, 2].map(NodeId::new).into_iter();
         let registry = accepted.fold(then.registry().clone(), |all, node| all.with_removal(node, admin(true)));
         let accepted = then.clone().join(then.next(registry, then.layout().clone()).unwrap());
-        assert_eq!(
-            ChangeProgress::new(&accepted, &reports_during_transfer(first.layout(), &accepted, 3..6))
-                .awaiting_loss_approval,
-            0
-        );
+        let reports = reports_during_transfer(first.layout(), &accepted, 3..6);
+        assert_eq!(ChangeProgress::new(&accepted, &reports).awaiting_loss_approval, 0);
     }
 }
 
@@ -239,7 +207,7 @@ fn foreign_or_empty_node_is_pending_with_join_instructions() {
         let progress = ChangeProgress::new(&metadata, &reports);
         assert!(!progress.is_done() && progress.pending.len() == 3);
         let output = text(&metadata, &reports);
-        let remedy = format!("cluster change --add n4=127.0.0.1:4 --commit {}", metadata.layout().id());
+        let remedy = format!("cluster change --add n4=127.0.0.1:7004 --commit {}", metadata.layout().id());
         assert!(output.contains(words) && output.contains(&remedy), "{output}");
     }
 }
@@ -309,7 +277,7 @@ fn loss_check_finds_the_owners_of_a_displaced_layout() {
     let current = grown();
     let partition = current.layout().partitions().next().unwrap();
     let former = [8, 9].map(NodeId::new);
-    let roster = Roster::new((8..10).map(roster_member).collect()).unwrap();
+    let roster = Roster::sample(8..10);
     let dead = Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false };
     let registry = current.registry().clone().with_roster(current.layout().id(), &roster);
     let registry = registry.with_removal(former[0], dead.clone()).with_removal(former[1], dead);

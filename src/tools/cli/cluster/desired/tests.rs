@@ -3,7 +3,6 @@
 use quorate_protocol::ring::RingParameters;
 use quorate_protocol::types::ClusterId;
 use quorate_protocol::wire::ClusterSpec;
-use quorate_report::test_util::roster_member;
 
 use super::*;
 
@@ -16,7 +15,7 @@ fn address(port: u16) -> HostPort {
 }
 
 fn cluster(nodes: u16) -> ClusterMetadata {
-    let member = |id| Member { weight: 100, ..roster_member(id) };
+    let member = |id| Member { weight: 100, address: address(id), ..Member::sample(id) };
     let roster = Roster::new((1..=nodes).map(member).collect()).unwrap();
     let parameters = RingParameters { partitions: 64, replicas: 3, hash_seed: 1 };
     ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap()
