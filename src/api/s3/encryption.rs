@@ -4,14 +4,13 @@
 //! covers every object. So the node reports AES256 everywhere, and stores no algorithm per object or bucket. KMS and
 //! customer keys promise that access needs a key, and are always refused.
 
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use quorate_model::objects::InertSetting;
 
 use crate::buckets::{configure, read_config, unconfigured};
 use crate::error::{S3Result, invalid_argument, s3_error};
 use crate::request::{S3Request, header_text};
-use crate::response;
 use crate::state::S3Shared;
 use crate::xml::XmlFields;
 use crate::xml_writer::XmlWriter;
@@ -70,16 +69,14 @@ pub(super) async fn get(request: &S3Request) -> S3Result<Response> {
 pub(super) async fn put(request: &S3Request) -> S3Result<Response> {
     require_encrypted(&request.shared, "PutBucketEncryption")?;
     let document = request.xml("ServerSideEncryptionConfiguration").await?;
-    set_bucket_key(request, document.fields(|fields| fields.required("Rule")?.fields(parse_rule))?).await?;
-    Ok(response::empty(StatusCode::OK))
+    set_bucket_key(request, document.fields(|fields| fields.required("Rule")?.fields(parse_rule))?).await
 }
 
 pub(super) async fn delete(request: &S3Request) -> S3Result<Response> {
-    set_bucket_key(request, false).await?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    set_bucket_key(request, false).await
 }
 
-async fn set_bucket_key(request: &S3Request, is_enabled: bool) -> S3Result<()> {
+async fn set_bucket_key(request: &S3Request, is_enabled: bool) -> S3Result<Response> {
     configure(request, format!("bucket-key={is_enabled}"), |config| {
         config.inert.remove(&InertSetting::BucketKeyEnabled);
         config.inert.extend(is_enabled.then_some(InertSetting::BucketKeyEnabled));

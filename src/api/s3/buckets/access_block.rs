@@ -1,13 +1,11 @@
 //! The public access block and the ownership control of a bucket, with which an administrator prevents public access.
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use quorate_model::objects::{BucketAcl, BucketConfig, ObjectOwnership, PublicAccessBlock};
 
 use super::{configure, not_configured, read_config, try_configure};
 use crate::error::{S3Error, S3Result, invalid_argument, s3_error};
 use crate::request::S3Request;
-use crate::response;
 use crate::xml::malformed;
 use crate::xml_writer::XmlWriter;
 
@@ -50,13 +48,11 @@ pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
         return Err(s3_error!(InvalidRequest, "Must specify at least one configuration."));
     }
     let summary = format!("public-access-block={}", if enabled.is_empty() { "none".into() } else { enabled.join(",") });
-    configure(request, summary, |config| config.public_access_block = Some(block)).await?;
-    Ok(response::empty(StatusCode::OK))
+    configure(request, summary, |config| config.public_access_block = Some(block)).await
 }
 
 pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
-    configure(request, "public-access-block=none", |config| config.public_access_block = None).await?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    configure(request, "public-access-block=none", |config| config.public_access_block = None).await
 }
 
 pub(crate) async fn get_ownership(request: &S3Request) -> S3Result<Response> {
@@ -74,13 +70,11 @@ pub(crate) async fn put_ownership(request: &S3Request) -> S3Result<Response> {
         config.ownership = Some(ownership);
         check_ownership(config.acl, config.ownership)
     })
-    .await?;
-    Ok(response::empty(StatusCode::OK))
+    .await
 }
 
 pub(crate) async fn delete_ownership(request: &S3Request) -> S3Result<Response> {
-    configure(request, "ownership=none", |config| config.ownership = None).await?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    configure(request, "ownership=none", |config| config.ownership = None).await
 }
 
 const fn name(ownership: ObjectOwnership) -> &'static str {

@@ -28,8 +28,7 @@ pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
 
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let acl = requested_acl(request).await?;
-    try_configure(request, acl, |config| apply(config, acl)).await?;
-    Ok(response::empty(StatusCode::OK))
+    try_configure(request, acl, |config| apply(config, acl)).await
 }
 
 /// Sets the ACL of a bucket, unless its configuration forbids that.

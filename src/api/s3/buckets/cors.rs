@@ -27,13 +27,11 @@ const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
 
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let rules = parse_rules(request.xml("CORSConfiguration").await?)?;
-    configure(request, format!("rules={}", rules.len()), |config| config.cors.clone_from(&rules)).await?;
-    Ok(response::empty(StatusCode::OK))
+    configure(request, format!("rules={}", rules.len()), |config| config.cors.clone_from(&rules)).await
 }
 
 pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
-    configure(request, "none", |config| config.cors.clear()).await?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    configure(request, "none", |config| config.cors.clear()).await
 }
 
 pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {

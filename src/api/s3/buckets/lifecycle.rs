@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use quorate_frontend::system::random;
 use quorate_model::json::format_time;
@@ -14,7 +13,7 @@ use crate::error::{S3Result, invalid_argument, s3_error};
 use crate::objects::parse_tag_list;
 use crate::query::parse_iso_time;
 use crate::request::S3Request;
-use crate::response::{self, set_header};
+use crate::response::set_header;
 use crate::xml::{XmlElement, XmlFields, malformed};
 use crate::xml_writer::XmlWriter;
 
@@ -32,14 +31,13 @@ const TRANSITION_SIZE_VARIES: &str = "varies_by_storage_class";
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let size = request.header_choice(TRANSITION_SIZE, &[TRANSITION_SIZE_DEFAULT, TRANSITION_SIZE_VARIES])?;
     let rules = parse_rules(request.xml("LifecycleConfiguration").await?)?;
-    configure(request, summarize(&rules), |config| {
+    let mut response = configure(request, summarize(&rules), |config| {
         clear(config);
         config.lifecycle.clone_from(&rules);
         config.inert.extend((size == Some(TRANSITION_SIZE_VARIES)).then_some(InertSetting::TransitionSizeVaries));
     })
     .await?;
     request.shared.lifecycle_changed.send_replace(Some(request.bucket().clone()));
-    let mut response = response::empty(StatusCode::OK);
     set_header(response.headers_mut(), TRANSITION_SIZE, size.unwrap_or(TRANSITION_SIZE_DEFAULT));
     Ok(response)
 }
@@ -50,18 +48,14 @@ fn clear(config: &mut BucketConfig) {
 }
 
 pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
-    configure(request, "none", clear).await?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    configure(request, "none", clear).await
 }
 
 pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     let BucketConfig { lifecycle: rules, inert, .. } = read_config(request).await?;
     if rules.is_empty() {
-        return Err(not_configured(
-            request,
-            "NoSuchLifecycleConfiguration",
-            "The lifecycle configuration does not exist",
-        ));
+        let message = "The lifecycle configuration does not exist";
+        return Err(not_configured(request, "NoSuchLifecycleConfiguration", message));
     }
     let mut xml = XmlWriter::new("LifecycleConfiguration");
     for rule in &rules {
@@ -69,11 +63,8 @@ pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     }
     let mut response = xml.respond();
     let varies = inert.contains(&InertSetting::TransitionSizeVaries);
-    set_header(
-        response.headers_mut(),
-        TRANSITION_SIZE,
-        if varies { TRANSITION_SIZE_VARIES } else { TRANSITION_SIZE_DEFAULT },
-    );
+    let size = if varies { TRANSITION_SIZE_VARIES } else { TRANSITION_SIZE_DEFAULT };
+    set_header(response.headers_mut(), TRANSITION_SIZE, size);
     Ok(response)
 }
 

@@ -13,8 +13,8 @@ pub(super) mod versioning;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, LOCATION};
+use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use quorate_frontend::audit::{AuditOutcome, PendingActions};
 use quorate_model::objects::{BucketAcl, BucketConfig, ObjectError, Versioning};
@@ -153,12 +153,13 @@ pub(super) fn audit_action(subresource: &str) -> &'static str {
     }
 }
 
-/// Changes the configuration of the request's bucket, and records that with `summary` in the audit log.
+/// Changes the configuration of the request's bucket, and records that with `summary` in the audit log. Returns the
+/// response of Amazon S3 for such a change.
 pub(super) async fn configure(
     request: &S3Request,
     summary: impl Display,
     edit: impl Fn(&mut BucketConfig) + Send,
-) -> S3Result<()> {
+) -> S3Result<Response> {
     let edit = move |config: &mut BucketConfig| {
         edit(config);
         Ok(())
@@ -171,7 +172,7 @@ async fn try_configure(
     request: &S3Request,
     summary: impl Display,
     edit: impl Fn(&mut BucketConfig) -> S3Result<()> + Send,
-) -> S3Result<()> {
+) -> S3Result<Response> {
     let name = audit_action(request.operation.subresource);
     let action = request.caller.start_action(name, &format!("{} {summary}", request.bucket()));
     let result = request.objects().try_configure_bucket(request.bucket(), edit).await;
@@ -180,7 +181,11 @@ async fn try_configure(
         action.finish(AuditOutcome::Denied, None);
         return Err(refusal);
     }
-    audited(action, result.map(drop)).map_err(to_s3_error)
+    audited(action, result.map(drop)).map_err(to_s3_error)?;
+    Ok(response::empty(match (&request.operation.method, request.operation.subresource) {
+        (&Method::DELETE, _) | (_, "policy" | "tagging") => StatusCode::NO_CONTENT,
+        _ => StatusCode::OK,
+    }))
 }
 
 /// Returns the error for a part of the configuration that the request's bucket does not have.

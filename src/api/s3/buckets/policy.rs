@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use quorate_model::objects::{BucketName, ListingCondition, ListingParameter, ObjectName, PublicReadPolicy};
@@ -15,7 +14,7 @@ use serde_json::{Value, json};
 use super::{configure, not_configured, read_config, try_configure};
 use crate::error::{S3Result, s3_error};
 use crate::request::S3Request;
-use crate::response::{self, set_header};
+use crate::response::set_header;
 use crate::xml_writer::XmlWriter;
 
 /// The maximum size of a policy, as in Amazon S3.
@@ -45,13 +44,11 @@ pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
         config.policy = Some(policy.clone());
         Ok(())
     })
-    .await?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    .await
 }
 
 pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
-    configure(request, "none", |config| config.policy = None).await?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    configure(request, "none", |config| config.policy = None).await
 }
 
 pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {

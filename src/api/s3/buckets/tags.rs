@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use axum::http::StatusCode;
 use axum::response::Response;
 
 use super::{configure, not_configured, read_config};
 use crate::error::{S3Result, s3_error};
 use crate::objects::{describe_tags, parse_tag_list};
 use crate::request::S3Request;
-use crate::response;
 use crate::xml::XmlElement;
 
 /// The maximum number of tags of a bucket, as in Amazon S3.
@@ -32,8 +30,7 @@ pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
 }
 
 async fn set(request: &S3Request, tags: BTreeMap<String, String>) -> S3Result<Response> {
-    configure(request, format!("tags={}", tags.len()), |config| config.tags.clone_from(&tags)).await?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    configure(request, format!("tags={}", tags.len()), |config| config.tags.clone_from(&tags)).await
 }
 
 /// Parses an element that contains the tags of a bucket.
