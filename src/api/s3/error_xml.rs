@@ -2,8 +2,6 @@
 //!
 //! The server uses its own message where AWS has none or a less helpful one.
 
-use std::fmt::Display;
-
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, StatusCode};
@@ -12,17 +10,11 @@ use bytes::Bytes;
 use quick_xml::escape::partial_escape;
 use quorate_protocol::wire::{Failure, FailureCode};
 
-use crate::error::{S3Error, S3ErrorCode};
+use crate::error::S3Error;
 use crate::xml::{DECLARATION, needs_reference};
 
 /// The maximum number of characters in an element. Messages quote the request, and errors reserve no memory.
 const TEXT_CHARS_MAX: usize = 1200;
-
-/// Creates an S3 error with the message `summary` and one extra XML element for each entry of `details`.
-pub(super) fn error(code: S3ErrorCode, summary: &str, details: &[(&'static str, &dyn Display)]) -> S3Error {
-    let details = details.iter().map(|(name, value)| (*name, value.to_string())).collect();
-    S3Error { details, ..S3Error::with_message(code, summary.to_owned()) }
-}
 
 /// Builds the response for an error.
 pub(super) fn error_response(error: &S3Error, path: &str, request_id: &str) -> Response {
@@ -62,10 +54,11 @@ fn encode(elements: &[(&str, &str)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::s3_error;
 
     #[tokio::test]
     async fn error_details_become_xml_elements() {
-        let response = error_response(&error(S3ErrorCode::NoSuchKey, "None.", &[("Key", &"<a>\u{1}")]), "/b/k", "7");
+        let response = error_response(&s3_error!(NoSuchKey, "None.").detail("Key", "<a>\u{1}"), "/b/k", "7");
         assert_eq!(response.status(), StatusCode::NOT_FOUND);
         let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
         let expected = "<Error><Code>NoSuchKey</Code><Message>None.</Message><Key>&lt;a&gt;?</Key>\

@@ -10,8 +10,7 @@ use quick_xml::Reader;
 use quick_xml::escape::resolve_xml_entity;
 use quick_xml::events::Event;
 
-use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error};
-use crate::error_xml;
+use crate::error::{S3Error, S3Result, s3_error};
 
 /// The start of every response document.
 pub(super) const DECLARATION: &str = r#"<?xml version="1.0" encoding="UTF-8"?>"#;
@@ -37,7 +36,7 @@ pub(super) struct XmlFields(XmlElement);
 /// Returns a `MalformedXML` error with the message of AWS, and with `reason` in its `Detail` element.
 pub(super) fn malformed(reason: impl Display) -> S3Error {
     let summary = "The XML you provided was not well-formed or did not validate against our published schema";
-    error_xml::error(S3ErrorCode::MalformedXML, summary, &[("Detail", &reason)])
+    s3_error!(MalformedXML, "{summary}").detail("Detail", reason)
 }
 
 impl XmlElement {
@@ -174,7 +173,6 @@ pub(super) fn needs_reference(character: char) -> bool {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::xml_writer::XmlWriter;
 
@@ -221,7 +219,7 @@ mod tests {
             "<!DOCTYPE A><A><Key/></A>",
             "<?xml version='1.0' encoding='latin1'?><A><Key>\u{e4}</Key></A>",
         ] {
-            assert_eq!(key(document, "A").expect_err(document).code, S3ErrorCode::MalformedXML);
+            assert_eq!(key(document, "A").expect_err(document).code.as_str(), "MalformedXML");
         }
     }
 }

@@ -23,7 +23,6 @@ use quorate_protocol::wire::Failure;
 pub(crate) use self::cache::BucketConfigCache;
 pub(super) use self::cache::cached_config;
 use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error, to_s3_error};
-use crate::error_xml;
 use crate::request::S3Request;
 use crate::response::{self, set_header};
 use crate::xml_writer::XmlWriter;
@@ -88,8 +87,7 @@ pub(super) async fn delete(request: &S3Request) -> S3Result<Response> {
     if let Err(error @ ObjectError::BucketNotEmpty(_)) = &deleted
         && matches!(versioning::read(request).await, Ok(Versioning::Enabled))
     {
-        let details: [(_, &dyn Display); 1] = [("BucketName", request.bucket())];
-        return Err(error_xml::error(S3ErrorCode::BucketNotEmpty, &error.to_string(), &details));
+        return Err(s3_error!(BucketNotEmpty, "{error}").detail("BucketName", request.bucket()));
     }
     deleted.map_err(to_s3_error)?;
     request.shared.bucket_configs.invalidate(request.bucket());
@@ -190,7 +188,7 @@ async fn try_configure(
 
 /// Returns the error for a part of the configuration that the request's bucket does not have.
 fn not_configured(request: &S3Request, code: &'static str, message: &str) -> S3Error {
-    error_xml::error(S3ErrorCode::NotConfigured(code), message, &[("BucketName", request.bucket())])
+    S3Error::with_message(S3ErrorCode::NotConfigured(code), message.to_owned()).detail("BucketName", request.bucket())
 }
 
 /// Records the result of changing a bucket, and returns it.

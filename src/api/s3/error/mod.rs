@@ -10,7 +10,6 @@ use quorate_model::objects::{LabelError, NameError, ObjectCondition, ObjectError
 use quorate_protocol::wire::{Failure, FailureCause, FailureCode};
 
 pub(crate) use self::code::S3ErrorCode;
-use crate::error_xml;
 
 pub(crate) type S3Result<T> = Result<T, S3Error>;
 
@@ -39,6 +38,12 @@ impl S3Error {
         Self { is_formatted: message.as_str().is_none(), ..Self::with_message(code, message.to_string()) }
     }
 
+    /// Adds an element to the error's document.
+    pub(crate) fn detail(mut self, name: &'static str, value: impl Display) -> Self {
+        self.details.push((name, value.to_string()));
+        self
+    }
+
     /// Adds the error to the record of the current request.
     pub(crate) fn record(&self) {
         let outcome = if self.code == S3ErrorCode::QuotaExceeded { Outcome::OverQuota } else { self.status.into() };
@@ -62,30 +67,24 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
     let text = error.to_string();
     let code = match error {
         ObjectError::NoSuchBucket(name) => {
-            return error_xml::error(
-                Code::NoSuchBucket,
-                "The specified bucket does not exist",
-                &[("BucketName", &name)],
-            );
+            return s3_error!(NoSuchBucket, "The specified bucket does not exist").detail("BucketName", name);
         }
         ObjectError::BucketExists(name) => {
             let text = "Your previous request to create the named bucket succeeded and you already own it.";
-            return error_xml::error(Code::BucketAlreadyOwnedByYou, text, &[("BucketName", &name)]);
+            return s3_error!(BucketAlreadyOwnedByYou, "{text}").detail("BucketName", name);
         }
         ObjectError::BucketNotEmpty(name) => {
-            let text = "The bucket you tried to delete is not empty";
-            return error_xml::error(Code::BucketNotEmpty, text, &[("BucketName", &name)]);
+            return s3_error!(BucketNotEmpty, "The bucket you tried to delete is not empty").detail("BucketName", name);
         }
         ObjectError::NoSuchObject(_, name) => return no_such_key(&name),
         ObjectError::NoSuchVersion(name, id) => {
-            let text = "The specified version does not exist.";
-            return error_xml::error(Code::NoSuchVersion, text, &[("Key", &name.as_str()), ("VersionId", &id)]);
+            let error = s3_error!(NoSuchVersion, "The specified version does not exist.");
+            return error.detail("Key", name.as_str()).detail("VersionId", id);
         }
         ObjectError::PartTooSmall { number, found, min } => {
-            let text = "Your proposed upload is smaller than the minimum allowed object size.";
-            let details: [(_, &dyn Display); 3] =
-                [("ProposedSize", &found), ("MinSizeAllowed", &min), ("PartNumber", &number)];
-            return error_xml::error(Code::EntityTooSmall, text, &details);
+            let error =
+                s3_error!(EntityTooSmall, "Your proposed upload is smaller than the minimum allowed object size.");
+            return error.detail("ProposedSize", found).detail("MinSizeAllowed", min).detail("PartNumber", number);
         }
         ObjectError::ConditionFailed(ObjectCondition::Absent) => return precondition_failed("If-None-Match"),
         ObjectError::ConditionFailed(_) => return precondition_failed("If-Match"),
@@ -136,7 +135,7 @@ pub(super) fn body_error(error: std::io::Error) -> S3Error {
 
 /// Returns an `InvalidArgument` error that names the header or parameter and its value.
 pub(super) fn invalid_argument(name: &str, value: impl Display, message: &str) -> S3Error {
-    error_xml::error(S3ErrorCode::InvalidArgument, message, &[("ArgumentName", &name), ("ArgumentValue", &value)])
+    s3_error!(InvalidArgument, "{message}").detail("ArgumentName", name).detail("ArgumentValue", value)
 }
 
 /// Returns a converter like [`to_s3_error`] that includes the upload ID in `NoSuchUpload` errors.
@@ -148,19 +147,19 @@ pub(super) fn to_upload_error(id: &str) -> impl Fn(ObjectError<Failure>) -> S3Er
 }
 
 pub(super) fn no_such_key(name: &ObjectName) -> S3Error {
-    error_xml::error(S3ErrorCode::NoSuchKey, "The specified key does not exist.", &[("Key", &name.as_str())])
+    s3_error!(NoSuchKey, "The specified key does not exist.").detail("Key", name.as_str())
 }
 
 pub(super) fn no_such_upload(id: &str) -> S3Error {
     let text = "The specified upload does not exist. The upload ID may be invalid, or the upload may have been aborted \
                 or completed.";
-    error_xml::error(S3ErrorCode::NoSuchUpload, text, &[("UploadId", &id)])
+    s3_error!(NoSuchUpload, "{text}").detail("UploadId", id)
 }
 
 /// Returns a `PreconditionFailed` error that names the failed conditional header.
 pub(super) fn precondition_failed(condition: &str) -> S3Error {
     let text = "At least one of the pre-conditions you specified did not hold";
-    error_xml::error(S3ErrorCode::PreconditionFailed, text, &[("Condition", &condition)])
+    s3_error!(PreconditionFailed, "{text}").detail("Condition", condition)
 }
 
 #[cfg(test)]

@@ -2,15 +2,13 @@
 //!
 //! A malformed header or one with several ranges selects the entire object, as RFC 9110 allows and as AWS does.
 
-use std::fmt::Display;
 use std::ops::Range;
 
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_RANGE, IF_RANGE, RANGE};
 use quorate_model::objects::{Extent, ObjectInfo};
 
-use crate::error::{S3ErrorCode, S3Result, s3_error};
-use crate::error_xml;
+use crate::error::{S3Result, s3_error};
 use crate::request::header_text;
 use crate::response::set_header;
 
@@ -49,12 +47,9 @@ impl ObjectRange {
     fn from_header(header: &str, size: u64) -> S3Result<Self> {
         let Some(bytes) = parse_range(header, size) else { return Ok(Self::entire(size)) };
         if bytes.is_empty() {
-            let details: [(_, &dyn Display); 2] = [("ActualObjectSize", &size), ("RangeRequested", &header)];
-            let mut error =
-                error_xml::error(S3ErrorCode::InvalidRange, "The requested range is not satisfiable", &details);
-            let mut headers = HeaderMap::new();
-            set_header(&mut headers, CONTENT_RANGE, format!("bytes */{size}"));
-            error.headers = Some(Box::new(headers));
+            let error = s3_error!(InvalidRange, "The requested range is not satisfiable");
+            let mut error = error.detail("ActualObjectSize", size).detail("RangeRequested", header);
+            set_header(error.headers.get_or_insert_default(), CONTENT_RANGE, format!("bytes */{size}"));
             return Err(error);
         }
         Ok(Self { content_range: content_range(&bytes, size), bytes, parts_count: None })
@@ -67,8 +62,8 @@ impl ObjectRange {
         let before = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
         let found = before.and_then(|before| Some((sizes.get(..before)?.iter().sum::<u64>(), sizes.get(before)?)));
         let (start, length) = found.ok_or_else(|| {
-            let details: [(_, &dyn Display); 2] = [("ActualPartCount", &sizes.len()), ("PartNumberRequested", &number)];
-            error_xml::error(S3ErrorCode::InvalidPartNumber, "The requested partnumber is not satisfiable", &details)
+            let error = s3_error!(InvalidPartNumber, "The requested partnumber is not satisfiable");
+            error.detail("ActualPartCount", sizes.len()).detail("PartNumberRequested", number)
         })?;
         let bytes = start..start + length;
         let parts = parts.and_then(|parts| i32::try_from(parts.len()).ok());
@@ -120,14 +115,8 @@ mod tests {
     fn info(size: u64) -> ObjectInfo {
         let name = "a".to_owned();
         let etag = "e".to_owned();
-        ObjectInfo {
-            name,
-            version: None,
-            size,
-            etag,
-            modified: WallTime::from_millis(0),
-            labels: ObjectLabels::default(),
-        }
+        let modified = WallTime::from_millis(0);
+        ObjectInfo { name, version: None, size, etag, modified, labels: ObjectLabels::default() }
     }
 
     /// Resolves a `Range` header to a byte range and a `Content-Range` value.

@@ -5,8 +5,7 @@ use axum::http::header::{ALLOW, LAST_MODIFIED};
 use quorate_model::objects::{ObjectError, VersionId};
 use quorate_protocol::wire::Failure;
 
-use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, no_such_key, to_s3_error};
-use crate::error_xml;
+use crate::error::{S3Error, S3Result, invalid_argument, no_such_key, s3_error, to_s3_error};
 use crate::request::S3Request;
 use crate::response::{set_header, to_system_time};
 
@@ -44,9 +43,7 @@ pub(super) fn to_version_error(request: &S3Request, error: ObjectError<Failure>)
     }
     set_header(&mut headers, ALLOW, "DELETE");
     set_header(&mut headers, LAST_MODIFIED, httpdate::fmt_http_date(to_system_time(modified)));
-    let text = "The specified method is not allowed against this resource.";
-    let method = &request.operation.method;
-    let error =
-        error_xml::error(S3ErrorCode::MethodNotAllowed, text, &[("Method", method), ("ResourceType", &"DeleteMarker")]);
+    let error = s3_error!(MethodNotAllowed, "The specified method is not allowed against this resource.");
+    let error = error.detail("Method", &request.operation.method).detail("ResourceType", "DeleteMarker");
     S3Error { headers: Some(headers.into()), ..error }
 }
