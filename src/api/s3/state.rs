@@ -1,18 +1,20 @@
 //! The connection of the S3 API to its node, with its budgets, caches and counters.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_config::server::S3Config;
 use quorate_frontend::sigv4::Verifier;
 use quorate_frontend::{
-    Backend, BufferKind, ClientIdentity, MemoryCharge, NodeItemStore, RetryPolicy, ShardClient, StoreAccounting,
+    Backend, BufferKind, ClientIdentity, MemoryCharge, NodeItemStore, RateLimitedLog, RetryPolicy, ShardClient,
+    StoreAccounting,
 };
 use quorate_model::objects::BucketName;
 use quorate_protocol::types::{Address, TableOwner};
 use tokio::sync::watch;
 
 use crate::buckets::BucketConfigCache;
-use crate::stats::{ObjectCounters, ObjectStats};
+use crate::stats::ObjectStats;
 use crate::transfer::budget::{BufferUse, TransferBudget};
 
 /// The state that a node's S3 requests and background tasks share.
@@ -22,7 +24,11 @@ pub struct S3Shared {
     shards: Arc<ShardClient>,
     pub(crate) config: Option<S3Config>,
     pub(crate) transfers: TransferBudget,
-    pub(crate) counters: ObjectCounters,
+    pub(crate) received_bytes: AtomicU64,
+    pub(crate) sent_bytes: AtomicU64,
+    /// The other counters, which change too rarely for their lock to matter.
+    stats: Mutex<ObjectStats>,
+    undecodable_log: RateLimitedLog,
     pub(crate) bucket_configs: BucketConfigCache,
     pub(crate) verifier: Verifier,
     /// The bucket whose lifecycle rules were last changed through this node.
@@ -38,7 +44,10 @@ impl S3Shared {
             verifier: Verifier::new(backend.clone()),
             backend,
             config,
-            counters: ObjectCounters::default(),
+            received_bytes: AtomicU64::default(),
+            sent_bytes: AtomicU64::default(),
+            stats: Mutex::default(),
+            undecodable_log: RateLimitedLog::default(),
             bucket_configs: BucketConfigCache::default(),
             lifecycle_changed: watch::Sender::new(None),
         })
@@ -46,7 +55,18 @@ impl S3Shared {
 
     /// Returns a snapshot of the counters.
     pub fn stats(&self) -> ObjectStats {
-        self.counters.stats(self.transfers.used(), self.backend.bucket_usage().clone())
+        let usage = self.backend.bucket_usage().clone();
+        ObjectStats {
+            received_bytes: self.received_bytes.load(Ordering::Relaxed),
+            sent_bytes: self.sent_bytes.load(Ordering::Relaxed),
+            transfer_bytes: self.transfers.used() as u64,
+            usage,
+            ..*self.lock_stats()
+        }
+    }
+
+    pub(crate) fn lock_stats(&self) -> MutexGuard<'_, ObjectStats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns an item store whose requests count against the quotas of `client`.
@@ -67,6 +87,12 @@ impl StoreAccounting for S3Shared {
     }
 
     fn report_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
-        self.counters.record_undecodable(address, error);
+        self.lock_stats().undecodable += 1;
+        if let Some(count) = self.undecodable_log.record() {
+            let table = address.table().as_str();
+            let key = address.key().escape_ascii();
+            let sort = address.sort().escape_ascii();
+            tracing::warn!(%table, %key, %sort, %error, count, "skipped an undecodable record of the object store");
+        }
     }
 }

@@ -59,11 +59,15 @@ impl ObjectJobHost for S3Shared {
     fn record(&self, bucket: &str, event: ObjectJobEvent<'_>) {
         match event {
             ObjectJobEvent::Collected(GcStats { chunks: 0, abandoned: 0 }) => {}
-            ObjectJobEvent::Collected(stats @ GcStats { chunks, abandoned }) => {
-                self.counters.record_gc(&stats);
+            ObjectJobEvent::Collected(GcStats { chunks, abandoned }) => {
+                self.lock_stats().gc_chunks += chunks;
+                self.lock_stats().abandoned_uploads += abandoned;
                 tracing::info!(%bucket, chunks, abandoned, "object GC cleaned up a bucket");
             }
-            ObjectJobEvent::Expired(stats) => self.counters.record_lifecycle(&stats),
+            ObjectJobEvent::Expired(stats) => {
+                self.lock_stats().expired += stats.expired;
+                self.lock_stats().abandoned_uploads += stats.aborted;
+            }
             ObjectJobEvent::Measured { started, bytes, overhead } => {
                 // In this order of the two clocks, a delay between them can only make the measurement look older.
                 let started = Instant::now().checked_sub(self.backend.instant().since(started));
@@ -72,7 +76,7 @@ impl ObjectJobHost for S3Shared {
                 }
             }
             ObjectJobEvent::CollectionFailed(error) => {
-                self.counters.record_gc_failure();
+                self.lock_stats().gc_failures += 1;
                 tracing::debug!(%bucket, %error, "object GC or a lifecycle pass failed on a bucket; will retry");
             }
             ObjectJobEvent::MeasurementFailed(error) => {

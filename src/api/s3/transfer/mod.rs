@@ -9,6 +9,7 @@ pub(crate) mod storage_quota;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -105,7 +106,7 @@ pub(super) fn request_body(shared: &Arc<S3Shared>, caller: &S3Caller, body: Body
         let length = received.as_ref().map_or(0, Bytes::len);
         let time_left = replenish(time_left.saturating_sub(started.elapsed()), length);
         caller.authorize().await.map_err(io::Error::other)?;
-        shared.counters.record_received(length);
+        shared.received_bytes.fetch_add(length as u64, Ordering::Relaxed);
         Ok(received.map(|bytes| (bytes, (shared, caller, body, time_left))))
     }))
 }
@@ -132,7 +133,7 @@ impl HttpBody for ChargedResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let polled = ready!(Pin::new(&mut self.body).poll_frame(context));
         let send = |bytes: Bytes| {
-            self.shared.counters.record_sent(bytes.len());
+            self.shared.sent_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             // A document is one frame, which hyper keeps after it has dropped the body.
             match self.charge.take() {
                 Some(charge) => charge.attach(bytes),
