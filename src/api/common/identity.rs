@@ -50,8 +50,7 @@ impl HttpPeer {
     /// Creates the peer of a TCP connection that does not exist, so that a test can call a router directly.
     #[must_use]
     pub fn from_ip(address: IpAddr) -> Self {
-        let activity = Arc::new(ConnectionActivity::new(Arc::default(), Arc::default()));
-        Self { identity: ClientIdentity::from_ip(address), activity, draining: Arc::default() }
+        Self { identity: ClientIdentity::from_ip(address), activity: Arc::default(), draining: Arc::default() }
     }
 
     /// Returns whether [`Self::set_authenticated`] was called for the current request.

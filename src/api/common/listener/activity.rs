@@ -36,7 +36,7 @@ pub(crate) enum ConnectionClass {
 }
 
 /// The activity state of one HTTP connection, which the listener uses to choose idle connections to evict.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ConnectionActivity {
     /// The logical time of the last read or write. It comes from the listener's counter `clock`, so there are no ties.
     last_active: AtomicU64,
@@ -77,22 +77,7 @@ const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 impl ConnectionActivity {
     /// Creates the state of a new connection. `changed` is notified whenever the connection becomes idle.
     pub(crate) fn new(clock: Arc<AtomicU64>, changed: Arc<Notify>) -> Self {
-        let activity = Self {
-            last_active: AtomicU64::new(0),
-            clock,
-            is_busy: AtomicBool::new(false),
-            has_request: AtomicBool::new(false),
-            is_streaming: AtomicBool::new(false),
-            is_write_pending: AtomicBool::new(false),
-            is_authenticated: AtomicBool::new(false),
-            principal: AtomicU64::new(0),
-            header_bytes: AtomicUsize::new(0),
-            unsent_continue_bytes: AtomicUsize::new(0),
-            close_after_response: AtomicBool::new(false),
-            is_shutting_down: AtomicBool::new(false),
-            evicted: Notify::new(),
-            changed,
-        };
+        let activity = Self { clock, changed, ..Self::default() };
         activity.touch();
         activity
     }

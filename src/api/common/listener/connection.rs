@@ -33,7 +33,6 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -135,42 +134,34 @@ impl Listener {
 
 /// A listening socket from which the HTTP server accepts connections, registered with the tokio runtime.
 enum Acceptor {
-    Tcp(TcpListener),
+    Tcp(TcpListener, Option<TlsSource>),
     Unix { listener: UnixListener, _file: SocketFile },
-    Tls(TcpListener, TlsSource),
 }
 
 impl Acceptor {
     fn from_socket(socket: BoundSocket) -> io::Result<Self> {
         Ok(match socket.0 {
-            SocketKind::Tcp(listener, None) => Self::Tcp(TcpListener::from_std(listener)?),
+            SocketKind::Tcp(listener, tls) => Self::Tcp(TcpListener::from_std(listener)?, tls),
             SocketKind::Unix(listener, file) => Self::Unix { listener: UnixListener::from_std(listener)?, _file: file },
-            SocketKind::Tcp(listener, Some(tls)) => Self::Tls(TcpListener::from_std(listener)?, tls),
         })
     }
 
     async fn accept(&self) -> io::Result<AcceptedStream> {
         match self {
-            Self::Tcp(listener) => {
-                listener.accept().await.map(|(stream, remote)| AcceptedStream::Tcp(stream, remote.ip()))
+            Self::Tcp(listener, tls) => {
+                let (stream, remote) = listener.accept().await?;
+                configure_socket(&stream);
+                Ok(AcceptedStream::Tcp(stream, ClientIdentity::from_ip(remote.ip()), tls.clone()))
             }
             Self::Unix { listener, .. } => listener.accept().await.map(|(stream, _)| AcceptedStream::Unix(stream)),
-            Self::Tls(listener, tls) => {
-                let (stream, remote) = listener.accept().await?;
-                // Use the latest configuration, so that a renewed certificate applies from the next connection on.
-                let mut reloads = tls.clone();
-                let acceptor = TlsAcceptor::from(reloads.borrow_and_update().clone());
-                Ok(AcceptedStream::Tls(stream, remote.ip(), acceptor, reloads))
-            }
         }
     }
 }
 
 /// A newly accepted connection, before any TLS handshake.
 enum AcceptedStream {
-    Tcp(tokio::net::TcpStream, IpAddr),
+    Tcp(tokio::net::TcpStream, ClientIdentity, Option<TlsSource>),
     Unix(tokio::net::UnixStream),
-    Tls(tokio::net::TcpStream, IpAddr, TlsAcceptor, TlsSource),
 }
 
 /// The limit on how long an HTTP connection may stay open.
@@ -296,10 +287,8 @@ impl ListenerContext {
         let draining = self.draining.clone();
         let peer = |identity| HttpPeer { identity, activity, draining };
         match stream {
-            AcceptedStream::Tcp(stream, remote) => {
-                configure_socket(&stream);
-                self.dispatch(stream, peer(ClientIdentity::from_ip(remote)), ConnectionLifetime::Unbounded, socket)
-                    .await;
+            AcceptedStream::Tcp(stream, client, None) => {
+                self.dispatch(stream, peer(client), ConnectionLifetime::Unbounded, socket).await;
             }
             AcceptedStream::Unix(stream) => match stream.peer_cred() {
                 Ok(user) => {
@@ -308,13 +297,13 @@ impl ListenerContext {
                 }
                 Err(error) => tracing::debug!(%error, "cannot identify the Unix socket client"),
             },
-            AcceptedStream::Tls(stream, remote, acceptor, reloads) => {
-                configure_socket(&stream);
+            AcceptedStream::Tcp(stream, client, Some(mut reloads)) => {
+                // Use the latest configuration, so that a renewed certificate applies from the next connection on.
+                let acceptor = TlsAcceptor::from(reloads.borrow_and_update().clone());
                 let handshake =
                     timeout(self.timeouts.first_request, tls_handshake(stream, &acceptor, &*self.router)).await;
                 match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                     Ok(stream) if stream.get_ref().1.peer_certificates().is_none() => {
-                        let client = ClientIdentity::from_ip(remote);
                         self.dispatch(stream, peer(client), ConnectionLifetime::Unbounded, socket).await;
                     }
                     Ok(stream) => match chain_identity(stream.get_ref().1.peer_certificates()) {
@@ -325,14 +314,9 @@ impl ListenerContext {
                                 self.client_certificates.record(&identity.role, not_after, Instant::now().into_std());
                             }
                             let expires_at = connection_deadline(not_after);
-                            let client = ClientIdentity::Principal(identity.role);
-                            self.dispatch(
-                                stream,
-                                peer(client),
-                                ConnectionLifetime::ClientCert { expires_at, reloads },
-                                socket,
-                            )
-                            .await;
+                            let lifetime = ConnectionLifetime::ClientCert { expires_at, reloads };
+                            self.dispatch(stream, peer(ClientIdentity::Principal(identity.role)), lifetime, socket)
+                                .await;
                         }
                         Err(error) => tracing::warn!(%error, "an HTTP client's certificate has no identity"),
                     },
