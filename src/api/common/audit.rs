@@ -31,47 +31,44 @@ impl Action {
 #[derive(Debug)]
 pub struct PendingActions {
     backend: Arc<dyn Backend>,
-    role: AuditRole,
-    principal: String,
-    source: String,
+    /// The fields that the entries of all actions share.
+    event: AuditEvent,
     actions: Vec<Action>,
     time: WallTime,
-    outcome: AuditOutcome,
-    reason: Option<&'static str>,
 }
 
 impl PendingActions {
     /// Starts the actions that `role` requested from the address `source`.
     pub fn start(backend: Arc<dyn Backend>, role: &Role, source: String, actions: Vec<Action>) -> Self {
         let mut pending = Self::local(backend, actions);
-        (pending.role, pending.principal) = match role {
+        (pending.event.role, pending.event.principal) = match role {
             Role::Admin(name) => (AuditRole::Admin, name.to_string()),
             Role::Client(name) => (AuditRole::Client, name.to_string()),
             Role::Node(node) => (AuditRole::Node, node.to_string()),
         };
-        pending.source = source;
+        pending.event.source = source;
         pending
     }
 
     /// Starts actions that an operator took on the node's machine.
     pub fn local(backend: Arc<dyn Backend>, actions: Vec<Action>) -> Self {
-        Self {
-            time: backend.now(),
-            backend,
+        let event = AuditEvent {
             role: AuditRole::Local,
             // The name is not valid in a certificate, so no client can have it.
             principal: "(local)".to_owned(),
             source: "-".to_owned(),
-            actions,
+            action: String::new(),
+            target: String::new(),
             outcome: AuditOutcome::Unknown,
             reason: None,
-        }
+        };
+        Self { time: backend.now(), backend, event, actions }
     }
 
     /// Records the actions with their outcome.
     pub fn finish(mut self, outcome: AuditOutcome, reason: Option<&'static str>) {
-        self.outcome = outcome;
-        self.reason = reason;
+        self.event.outcome = outcome;
+        self.event.reason = reason.map(str::to_owned);
     }
 
     /// Records nothing, for a request that had nothing to do. Many tools create their bucket before every upload.
@@ -92,16 +89,7 @@ impl PendingActions {
 impl Drop for PendingActions {
     fn drop(&mut self) {
         for Action { name, target } in self.actions.drain(..) {
-            let event = AuditEvent {
-                principal: self.principal.clone(),
-                role: self.role,
-                source: self.source.clone(),
-                action: name.to_owned(),
-                target,
-                outcome: self.outcome,
-                reason: self.reason.map(str::to_owned),
-            };
-            self.backend.audit(self.time, event);
+            self.backend.audit(self.time, AuditEvent { action: name.to_owned(), target, ..self.event.clone() });
         }
     }
 }

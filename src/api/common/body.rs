@@ -78,7 +78,6 @@ fn body_error(error: &axum::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::task::{Context, Poll};
     use std::time::Duration;
 
     use super::*;
@@ -105,23 +104,8 @@ mod tests {
     async fn chunked_body_shrinks_its_reservation_to_its_length() {
         let body_budget = BodyBudget::new(HttpMemoryBudget::new(10, Arc::default()), Duration::from_secs(60));
         let client = ClientIdentity::UnixUser(1);
-        let chunked = Body::new(ChunkedBody(Body::from("six")));
+        let chunked = Body::from_stream(Body::from("six").into_data_stream());
         let buffered = read(chunked, 8, &body_budget, &client).await.unwrap();
         assert_eq!((buffered.value.as_ref(), body_budget.free()), (&b"six"[..], 7));
-    }
-
-    /// A body that hides its length, like one sent with chunked encoding.
-    struct ChunkedBody(Body);
-
-    impl HttpBody for ChunkedBody {
-        type Data = Bytes;
-        type Error = axum::Error;
-
-        fn poll_frame(
-            mut self: Pin<&mut Self>,
-            cx: &mut Context<'_>,
-        ) -> Poll<Option<Result<hyper::body::Frame<Bytes>, axum::Error>>> {
-            Pin::new(&mut self.0).poll_frame(cx)
-        }
     }
 }

@@ -312,14 +312,9 @@ impl FakeBackend {
         let reply = match kind {
             Kind::Get => {
                 let request = GetRequest::decode(body).map_err(|error| bad(error.to_string()))?;
-                let recorded = RecordedRequest {
-                    quorum: request.consistency.required,
-                    strictness: request.consistency.strictness,
-                    mode: None,
-                    timeout,
-                };
-                state.requests.push(recorded);
-                check_quorum("read quorum r", request.consistency.required)?;
+                let Consistency { required: quorum, strictness } = request.consistency;
+                state.requests.push(RecordedRequest { quorum, strictness, mode: None, timeout });
+                check_quorum("read quorum r", quorum)?;
                 let item = state.items.get(&request.address).cloned().unwrap_or_default();
                 let visible = item.visible(wall_clock());
                 let token = visible.context.to_token(&request.address, &view.token_keys);

@@ -1,10 +1,9 @@
 //! Spawning of tasks behind a trait object, and their supervision. "Permanent" and "transient" are Erlang's terms.
 
-use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, Location, catch_unwind, panic_any};
-use std::task::Poll;
+use std::panic::{AssertUnwindSafe, Location, panic_any};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 
@@ -66,12 +65,8 @@ pub fn spawn_restarting<F: Future<Output = ()> + Send + 'static>(mut start: impl
     });
 }
 
-async fn catch_panic(mut task: BoxFuture<'static, ()>) -> std::thread::Result<()> {
-    poll_fn(|cx| match catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(cx))) {
-        Ok(poll) => poll.map(Ok),
-        Err(payload) => Poll::Ready(Err(payload)),
-    })
-    .await
+async fn catch_panic(task: BoxFuture<'static, ()>) -> std::thread::Result<()> {
+    AssertUnwindSafe(task).catch_unwind().await
 }
 
 fn spawn_boxed(task: BoxFuture<'static, ()>) -> JoinHandle<()> {
