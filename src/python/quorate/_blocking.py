@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Coroutine, Iterator
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from ._batch import BaseBatch
 from ._blocking_runtime import BlockingRuntime
@@ -42,11 +42,15 @@ def _iterate(listing: Listing[T]) -> Iterator[T]:
         yield from page
 
 
-class Set:
-    __doc__ = AsyncSet.__doc__
+class Wrapper(Generic[T]):
+    """The synchronous view of an object of the asynchronous API."""
 
-    def __init__(self, inner: AsyncSet) -> None:
+    def __init__(self, inner: T) -> None:
         self._inner = inner
+
+
+class Set(Wrapper[AsyncSet]):
+    __doc__ = AsyncSet.__doc__
 
     __iter__ = iterating(AsyncSet.__aiter__)
     __contains__ = blocking(AsyncSet.contains)
@@ -57,11 +61,8 @@ class Set:
     next_match = blocking(AsyncSet.next_match)
 
 
-class Record:
+class Record(Wrapper[AsyncRecord]):
     __doc__ = AsyncRecord.__doc__
-
-    def __init__(self, inner: AsyncRecord) -> None:
-        self._inner = inner
 
     get = blocking(AsyncRecord.get)
     expires_at = blocking(AsyncRecord.expires_at)
@@ -70,11 +71,8 @@ class Record:
     touch = blocking(AsyncRecord.touch)
 
 
-class Row:
+class Row(Wrapper[AsyncRow]):
     __doc__ = AsyncRow.__doc__
-
-    def __init__(self, inner: AsyncRow) -> None:
-        self._inner = inner
 
     get = blocking(AsyncRow.get)
     cells = iterating(AsyncRow.cells)
@@ -82,15 +80,12 @@ class Row:
     delete = blocking(AsyncRow.delete)
 
 
-class Lock:
+class Lock(Wrapper[AsyncLock]):
     """One acquisition of a lock, as returned by `Table.lock`. A thread renews the lease during the `with` block.
 
     Leaving the block raises `LockLost` if the lease has ended before. The lock is not reentrant. A forked child
     neither holds nor releases it.
     """
-
-    def __init__(self, inner: AsyncLock) -> None:
-        self._inner = inner
 
     @property
     def token(self) -> int:
@@ -114,11 +109,8 @@ class Lock:
         run(self._inner.__aexit__(kind))
 
 
-class Watch:
+class Watch(Wrapper[AsyncWatch]):
     __doc__ = AsyncWatch.__doc__
-
-    def __init__(self, inner: AsyncWatch) -> None:
-        self._inner = inner
 
     @property
     def cursor(self) -> str | None:
@@ -143,11 +135,8 @@ class Watch:
         return event
 
 
-class Table:
+class Table(Wrapper[AsyncTable]):
     __doc__ = AsyncTable.__doc__
-
-    def __init__(self, inner: AsyncTable) -> None:
-        self._inner = inner
 
     def __repr__(self) -> str:
         return f"<quorate.Table {self.name!r}>"
