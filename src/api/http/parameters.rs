@@ -21,7 +21,7 @@ use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
 use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
 use crate::routes::Route;
 
-/// The validated query parameters of a single-item request.
+/// The validated query parameters of a batch or a single-item request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueryParams {
     /// The `r` or `w` parameter, and `quorum`.

@@ -60,10 +60,10 @@ async fn handle(state: Arc<AppState>, request: Request<Body>) -> Response {
         Ok(()) if parts.uri.path() == "/" && matches!(parts.method, Method::GET | Method::HEAD) => {
             Redirect::temporary(console::ROOT).into_response()
         }
-        Ok(()) => match target::check(&parts).and_then(|()| check_unsupported_headers(&parts)) {
-            Ok(()) => dispatch(state.clone(), route, parts, body).await,
-            Err(error) => error.into_response(None),
-        },
+        Ok(()) => {
+            let result = dispatch(&state, route, parts, body).await;
+            result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
+        }
         Err(error) => {
             let mut response = error.into_response(None);
             // Do not keep the connection of a rejected client open.
@@ -106,52 +106,51 @@ fn start_record(state: &AppState, route: Option<Route>, parts: &Parts) -> Reques
 ///
 /// A `match` needs none of the allocations that `axum::Router` makes for each request.
 /// The less frequent handlers are boxed, so that their large futures are not copied for every get and put.
-async fn dispatch(state: Arc<AppState>, route: Option<Route>, mut parts: Parts, body: Body) -> Response {
+async fn dispatch(
+    state: &Arc<AppState>,
+    route: Option<Route>,
+    mut parts: Parts,
+    body: Body,
+) -> Result<Response, ApiError> {
+    target::check(&parts)?;
+    check_unsupported_headers(&parts)?;
     let Some(route) = route else {
         let text = format!("unknown path; valid paths are {}, {}", Route::all_paths(), console::ROOT);
-        return ApiError::new(ErrorCode::NoSuchPath, text).into_response(None);
+        return Err(ApiError::new(ErrorCode::NoSuchPath, text));
     };
     if !route.is_data() && !matches!(parts.method, Method::GET | Method::HEAD) {
-        return ApiError::no_such_method(route, "this path").into_response(None);
+        return Err(ApiError::no_such_method(route, "this path"));
     }
-    if let Err(error) = access::authorize(&state, route, &mut parts) {
-        return error.into_response(None);
-    }
-    if route.has_key()
-        && let Err(error) = target::unescape(&mut parts)
-    {
-        return error.into_response(None);
+    access::authorize(state, route, &mut parts)?;
+    if route.has_key() {
+        target::unescape(&mut parts)?;
     }
     match route {
-        Route::Items => kv::serve(state, parts, body).await,
-        Route::Range => Box::pin(range::serve(state, parts)).await,
-        Route::Keys | Route::Scan | Route::Rows => Box::pin(scan::serve(state, route, parts)).await,
-        Route::Watch => Box::pin(watch::serve(state, parts)).await,
-        Route::Values => Box::pin(set::serve(state, parts, body)).await,
-        Route::Record => Box::pin(record::serve(state, parts, body)).await,
-        Route::Row => Box::pin(row::serve(state, parts)).await,
-        Route::Cell => Box::pin(row::serve_cell(state, parts, body)).await,
-        Route::Batch => Box::pin(batch::serve(state, parts, body)).await,
-        Route::Tables => Box::pin(tables::serve_list(state, parts)).await,
-        Route::Table => Box::pin(tables::serve(state, parts, body)).await,
+        Route::Items => kv::serve(state, &parts, body).await,
+        Route::Range => Box::pin(range::serve(state, &parts)).await,
+        Route::Keys | Route::Scan | Route::Rows => Box::pin(scan::serve(state, route, &parts)).await,
+        Route::Watch => Box::pin(watch::serve(state.clone(), parts)).await,
+        Route::Values => Box::pin(set::serve(state, &parts, body)).await,
+        Route::Record => Box::pin(record::serve(state, &parts, body)).await,
+        Route::Row => Box::pin(row::serve(state, &parts)).await,
+        Route::Cell => Box::pin(row::serve_cell(state, &parts, body)).await,
+        Route::Batch => Box::pin(batch::serve(state, &parts, body)).await,
+        Route::Tables => Box::pin(tables::serve_list(state, &parts)).await,
+        Route::Table => Box::pin(tables::serve(state, &parts, body)).await,
         Route::Status => {
             let view = state.backend.view();
-            response::json(StatusCode::OK, &Box::pin(StatusJson::fetch(&*state.monitor, view.as_deref())).await)
+            Ok(response::json(StatusCode::OK, &Box::pin(StatusJson::fetch(&*state.monitor, view.as_deref())).await))
         }
-        Route::OpenApi => response::text(response::JSON, openapi::document()),
+        Route::OpenApi => Ok(response::text(response::JSON, openapi::document())),
         Route::Health => match state.monitor.liveness() {
-            Ok(()) => response::text(PLAIN_TEXT, "ok\n"),
-            Err(reason) => {
-                ApiError::new(ErrorCode::NotReady, format!("this node needs a restart: {reason}")).into_response(None)
-            }
+            Ok(()) => Ok(response::text(PLAIN_TEXT, "ok\n")),
+            Err(reason) => Err(ApiError::new(ErrorCode::NotReady, format!("this node needs a restart: {reason}"))),
         },
         Route::Readiness => match state.monitor.readiness() {
-            Ok(()) => response::text(PLAIN_TEXT, "ready\n"),
-            Err(reason) => {
-                ApiError::new(ErrorCode::NotReady, format!("this node is not ready: {reason}")).into_response(None)
-            }
+            Ok(()) => Ok(response::text(PLAIN_TEXT, "ready\n")),
+            Err(reason) => Err(ApiError::new(ErrorCode::NotReady, format!("this node is not ready: {reason}"))),
         },
-        Route::Metrics => response::text(PROMETHEUS_TEXT, access::visible_metrics(&state, &parts)),
+        Route::Metrics => Ok(response::text(PROMETHEUS_TEXT, access::visible_metrics(state, &parts))),
     }
 }
 

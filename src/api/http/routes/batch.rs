@@ -28,7 +28,6 @@ use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -58,9 +57,8 @@ use super::register::{self, ResolutionJson};
 use super::touch::TouchResultJson;
 use crate::access::{admit_operation, client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, ErrorJson, bad_input};
-use crate::parameter_names::decode;
 use crate::parameters::{
-    attempt_header, numbered_attempt, parse_quorum, parse_strictness, parse_timeout, parse_token, set_expiry,
+    QueryParams, attempt_header, numbered_attempt, parse_quorum, parse_strictness, parse_token, set_expiry,
 };
 use crate::reply::{VersionsJson, WriteResultJson, page_response, response_bytes};
 use crate::state::AppState;
@@ -273,17 +271,12 @@ pub(crate) enum BatchResultJson {
 }
 
 /// Handles HTTP requests to `/v1/batch`, which runs several reads and writes in one call.
-pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
-    let result = match parts.method {
-        Method::POST => run_batch(&state, &parts, body).await,
-        _ => Err(ApiError::no_such_method(Route::Batch, "a batch")),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
-}
-
-async fn run_batch(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+pub(crate) async fn serve(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    if parts.method != Method::POST {
+        return Err(ApiError::no_such_method(Route::Batch, "a batch"));
+    }
     let client = client_identity(parts)?;
-    let timeout = parse_query_timeout(parts.uri.query(), state.request_timeout)?;
+    let timeout = QueryParams::parse(parts.uri.query(), &parameter_names::BATCH, state.request_timeout)?.timeout;
     let attempt = attempt_header(&parts.headers)?;
     let buffered = read_body(state, parts, body, BODY_BYTES_MAX).await.map_err(|api_error| match api_error.code {
         ErrorCode::Failed(FailureCode::TooLarge) => {
@@ -338,13 +331,6 @@ fn parse_operations(body: &[u8]) -> Result<Operations<'_>, ApiError> {
         return Err(ApiError::failed(FailureCode::TooLarge, text));
     }
     Ok(operations)
-}
-
-/// Parses `timeout_ms`, which is the only query parameter of a batch and applies to all of its operations.
-fn parse_query_timeout(query: Option<&str>, default_timeout: Duration) -> Result<Duration, ApiError> {
-    let params = parameter_names::BATCH.parse(query)?;
-    let timeout = params.iter().find(|(name, _)| *name == "timeout_ms");
-    timeout.map_or(Ok(default_timeout), |(_, value)| parse_timeout(&decode(value)?))
 }
 
 impl Operation<'_> {

@@ -14,8 +14,6 @@
 //!
 //! Requests for the items of linearizable tables continue in [`register`].
 
-use std::sync::Arc;
-
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_RANGE;
 use axum::http::request::Parts;
@@ -38,15 +36,14 @@ use crate::state::AppState;
 use crate::{path, reply};
 
 /// Handles HTTP requests to `/v1/kv/..`, which reads, writes or deletes a single item.
-pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
-    let result = match parts.method {
-        Method::GET | Method::HEAD => read(&state, &parts).await,
-        Method::PUT | Method::DELETE => write(&state, &parts, body).await,
-        Method::POST => Box::pin(register::post(&state, &parts, body)).await,
-        Method::PATCH => Box::pin(touch::serve(&state, &parts, body)).await,
+pub(crate) async fn serve(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    match parts.method {
+        Method::GET | Method::HEAD => read(state, parts).await,
+        Method::PUT | Method::DELETE => write(state, parts, body).await,
+        Method::POST => Box::pin(register::post(state, parts, body)).await,
+        Method::PATCH => Box::pin(touch::serve(state, parts, body)).await,
         _ => Err(ApiError::no_such_method(Route::Items, "an item")),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
+    }
 }
 
 async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {

@@ -11,7 +11,6 @@
 //!
 //! `DELETE` deletes all items of the key; see [`super::bulk`].
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::Method;
@@ -58,13 +57,12 @@ pub(super) struct ItemJson {
 }
 
 /// Handles HTTP requests to `/v1/range/..`, which reads or deletes the items of one key.
-pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Response {
-    let result = match parts.method {
-        Method::GET | Method::HEAD => read(&state, &parts).await,
-        Method::DELETE => bulk::delete_key(&state, &parts).await,
+pub(crate) async fn serve(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
+    match parts.method {
+        Method::GET | Method::HEAD => read(state, parts).await,
+        Method::DELETE => bulk::delete_key(state, parts).await,
         _ => Err(ApiError::no_such_method(Route::Range, "a range")),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
+    }
 }
 
 async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {

@@ -11,7 +11,6 @@
 //! concurrent updates are merged.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Method;
@@ -55,13 +54,12 @@ impl RecordJson {
 }
 
 /// Handles HTTP requests to `/v1/record/..`, which reads or updates the named attributes of an item.
-pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
-    let result = match parts.method {
-        Method::GET | Method::HEAD => read(&state, &parts).await,
-        Method::PUT | Method::PATCH => write(&state, &parts, body).await,
+pub(crate) async fn serve(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    match parts.method {
+        Method::GET | Method::HEAD => read(state, parts).await,
+        Method::PUT | Method::PATCH => write(state, parts, body).await,
         _ => Err(ApiError::no_such_method(Route::Record, "a record")),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
+    }
 }
 
 async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {

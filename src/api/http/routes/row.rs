@@ -11,7 +11,6 @@
 //! [`quorate_model::row`] describes how cells are stored as items. A row exists only through its cells, so reading a
 //! row without cells returns an empty list.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -76,24 +75,22 @@ struct RowParams {
 }
 
 /// Handles HTTP requests for wide-column rows, under `/v1/row/..`.
-pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Response {
-    let result = match parts.method {
-        Method::GET | Method::HEAD => read(&state, &parts, &parameter_names::FAMILY).await,
-        Method::DELETE => delete(&state, &parts).await,
+pub(crate) async fn serve(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
+    match parts.method {
+        Method::GET | Method::HEAD => read(state, parts, &parameter_names::FAMILY).await,
+        Method::DELETE => delete(state, parts).await,
         _ => Err(ApiError::no_such_method(Route::Row, "a row")),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
+    }
 }
 
 /// Handles HTTP requests for single cells of wide-column rows, under `/v1/cell/..`.
-pub(crate) async fn serve_cell(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
-    let result = match parts.method {
-        Method::GET | Method::HEAD => read(&state, &parts, &parameter_names::CELL).await,
-        Method::PUT => write(&state, &parts, body).await,
-        Method::DELETE => delete(&state, &parts).await,
+pub(crate) async fn serve_cell(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    match parts.method {
+        Method::GET | Method::HEAD => read(state, parts, &parameter_names::CELL).await,
+        Method::PUT => write(state, parts, body).await,
+        Method::DELETE => delete(state, parts).await,
         _ => Err(ApiError::no_such_method(Route::Cell, "a cell")),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
+    }
 }
 
 async fn read(state: &AppState, parts: &Parts, query: &parameter_names::QuerySpec) -> Result<Response, ApiError> {

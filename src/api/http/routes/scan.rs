@@ -9,7 +9,6 @@
 //! [`quorate_model::scan`] reads the pages, so their order and their cursors are those of the command line. If the
 //! timeout expires, the page ends early.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::request::Parts;
@@ -105,15 +104,10 @@ impl KeyJson {
 }
 
 /// Handles HTTP requests to `route`, which is [`Route::Keys`], [`Route::Scan`] or [`Route::Rows`].
-pub(crate) async fn serve(state: Arc<AppState>, route: Route, parts: Parts) -> Response {
-    let result = match parts.method {
-        Method::GET | Method::HEAD => read(&state, route, &parts).await,
-        _ => Err(ApiError::no_such_method(route, query_spec(route).request_kind)),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
-}
-
-async fn read(state: &AppState, route: Route, parts: &Parts) -> Result<Response, ApiError> {
+pub(crate) async fn serve(state: &AppState, route: Route, parts: &Parts) -> Result<Response, ApiError> {
+    if !matches!(parts.method, Method::GET | Method::HEAD) {
+        return Err(ApiError::no_such_method(route, query_spec(route).request_kind));
+    }
     let client = client_identity(parts)?;
     let params = ScanParams::parse(route, parts, state.request_timeout)?;
     // With only the remaining time, the last request of a page could time out and fail the entire page.

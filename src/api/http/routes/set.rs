@@ -9,7 +9,6 @@
 //! The value is sent in the body because it can be too long for a path. [`quorate_model::set`] describes how values are
 //! stored as items.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -59,16 +58,15 @@ struct SetParams {
 }
 
 /// Handles HTTP requests to `/v1/values/..`, which reads or updates a sorted set of values.
-pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
-    let result = match parts.method {
-        Method::GET | Method::HEAD => read(&state, &parts).await,
-        Method::POST => match write_id_or_new(&state, &parts.headers) {
-            Ok(write_id) => write(&state, &parts, body, write_id).await.map_err(|error| error.with_write_id(write_id)),
-            Err(error) => Err(error),
-        },
+pub(crate) async fn serve(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    match parts.method {
+        Method::GET | Method::HEAD => read(state, parts).await,
+        Method::POST => {
+            let write_id = write_id_or_new(state, &parts.headers)?;
+            write(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
+        }
         _ => Err(ApiError::no_such_method(Route::Values, "a set")),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
+    }
 }
 
 async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {

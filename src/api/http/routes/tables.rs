@@ -8,7 +8,6 @@
 //!
 //! The steps that visit each item can take several requests; see [`super::bulk`].
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -91,26 +90,10 @@ pub(crate) struct TableProgressJson {
 }
 
 /// Handles HTTP requests to `/v1/tables`.
-pub(crate) async fn serve_list(state: Arc<AppState>, parts: Parts) -> Response {
-    let result = match parts.method {
-        Method::GET | Method::HEAD => list(&state, &parts).await,
-        _ => Err(ApiError::no_such_method(Route::Tables, "the list of tables")),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
-}
-
-/// Handles HTTP requests to `/v1/tables/{table}`.
-pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
-    let result = match parts.method {
-        Method::GET | Method::HEAD => read(&state, &parts),
-        Method::PUT | Method::PATCH => configure(&state, &parts, body).await,
-        Method::DELETE => drop_table(&state, &parts).await,
-        _ => Err(ApiError::no_such_method(Route::Table, "a table")),
-    };
-    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
-}
-
-async fn list(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
+pub(crate) async fn serve_list(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
+    if !matches!(parts.method, Method::GET | Method::HEAD) {
+        return Err(ApiError::no_such_method(Route::Tables, "the list of tables"));
+    }
     let params = BulkParams::parse(state, parts, &TABLE_READ)?;
     let client = client_identity(parts)?;
     let principal = principal(client)?;
@@ -120,6 +103,16 @@ async fn list(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let mut listed = listed_tables(view.tables(), &listing, ALL_TABLES);
     listed.retain(|name, _| state.backend.may_read(principal, Resource::Table(name.as_bytes())));
     Ok(response::json(StatusCode::OK, &TableListJson::new(view.tables(), view.table_defaults, listed, &listing)))
+}
+
+/// Handles HTTP requests to `/v1/tables/{table}`.
+pub(crate) async fn serve(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    match parts.method {
+        Method::GET | Method::HEAD => read(state, parts),
+        Method::PUT | Method::PATCH => configure(state, parts, body).await,
+        Method::DELETE => drop_table(state, parts).await,
+        _ => Err(ApiError::no_such_method(Route::Table, "a table")),
+    }
 }
 
 fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {

@@ -194,15 +194,10 @@ impl StoreAccounting for WatchAccounting {
 }
 
 /// Handles HTTP requests to `/v1/watch/..`.
-pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Response {
-    let result = match parts.method {
-        Method::GET => open(state, parts).await,
-        _ => Err(ApiError::no_such_method(Route::Watch, "a watch")),
-    };
-    result.unwrap_or_else(|error| error.into_response(None))
-}
-
-async fn open(state: Arc<AppState>, parts: Parts) -> Result<Response, ApiError> {
+pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Result<Response, ApiError> {
+    if parts.method != Method::GET {
+        return Err(ApiError::no_such_method(Route::Watch, "a watch"));
+    }
     let table = path::parse_table(Route::Watch, parts.uri.path())?;
     let query = WatchQuery::parse(&parts, state.request_timeout)?;
     let client = access::client_identity(&parts)?.clone();
