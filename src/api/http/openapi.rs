@@ -79,7 +79,7 @@ impl OpenApiDocument {
     fn new() -> Self {
         let mut schemas = Schemas::new();
         let mut paths = BTreeMap::new();
-        for route in Route::ALL {
+        for route in Route::all() {
             for path in route.paths() {
                 let operation = |method: &str| {
                     (

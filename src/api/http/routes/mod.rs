@@ -37,73 +37,41 @@ pub(crate) enum Route {
     Metrics,
 }
 
-impl Route {
-    pub(crate) const ALL: [Self; 18] = [
-        Self::Items,
-        Self::Range,
-        Self::Keys,
-        Self::Scan,
-        Self::Rows,
-        Self::Watch,
-        Self::Values,
-        Self::Record,
-        Self::Row,
-        Self::Cell,
-        Self::Batch,
-        Self::Tables,
-        Self::Table,
-        Self::Status,
-        Self::OpenApi,
-        Self::Health,
-        Self::Readiness,
-        Self::Metrics,
-    ];
+/// Every route with its methods and paths. The first that matches a path serves it.
+const ROUTES: [(Route, &str, &[&str]); 18] = [
+    (Route::Items, "GET, HEAD, PUT, DELETE, POST, PATCH", &["/v1/kv/{table}/{key}", "/v1/kv/{table}/{key}/{sort}"]),
+    (Route::Range, "GET, HEAD, DELETE", &["/v1/range/{table}/{key}"]),
+    (Route::Keys, "GET, HEAD", &["/v1/keys/{table}"]),
+    (Route::Scan, "GET, HEAD", &["/v1/scan/{table}"]),
+    (Route::Rows, "GET, HEAD", &["/v1/rows/{table}"]),
+    (Route::Watch, "GET", &["/v1/watch/{table}"]),
+    (Route::Values, "GET, HEAD, POST", &["/v1/values/{table}/{key}"]),
+    (Route::Record, "GET, HEAD, PUT, PATCH", &["/v1/record/{table}/{key}", "/v1/record/{table}/{key}/{sort}"]),
+    (Route::Row, "GET, HEAD, DELETE", &["/v1/row/{table}/{key}", "/v1/row/{table}/{key}/{family}"]),
+    (Route::Cell, "GET, HEAD, PUT, DELETE", &["/v1/cell/{table}/{key}/{family}/{column}"]),
+    (Route::Batch, "POST", &["/v1/batch"]),
+    (Route::Tables, "GET, HEAD", &["/v1/tables"]),
+    (Route::Table, "GET, HEAD, PUT, PATCH, DELETE", &["/v1/tables/{table}"]),
+    (Route::Status, "GET, HEAD", &["/v1/cluster/status"]),
+    (Route::OpenApi, "GET, HEAD", &["/v1/openapi.json"]),
+    (Route::Health, "GET, HEAD", &["/healthz"]),
+    (Route::Readiness, "GET, HEAD", &["/readyz"]),
+    (Route::Metrics, "GET, HEAD", &["/metrics"]),
+];
 
-    /// Returns the route's path templates. Each `{placeholder}` is a percent-encoded byte string.
-    pub(crate) const fn paths(self) -> &'static [&'static str] {
-        match self {
-            Self::Items => &["/v1/kv/{table}/{key}", "/v1/kv/{table}/{key}/{sort}"],
-            Self::Range => &["/v1/range/{table}/{key}"],
-            Self::Keys => &["/v1/keys/{table}"],
-            Self::Scan => &["/v1/scan/{table}"],
-            Self::Rows => &["/v1/rows/{table}"],
-            Self::Watch => &["/v1/watch/{table}"],
-            Self::Values => &["/v1/values/{table}/{key}"],
-            Self::Record => &["/v1/record/{table}/{key}", "/v1/record/{table}/{key}/{sort}"],
-            Self::Row => &["/v1/row/{table}/{key}", "/v1/row/{table}/{key}/{family}"],
-            Self::Cell => &["/v1/cell/{table}/{key}/{family}/{column}"],
-            Self::Batch => &["/v1/batch"],
-            Self::Tables => &["/v1/tables"],
-            Self::Table => &["/v1/tables/{table}"],
-            Self::Status => &["/v1/cluster/status"],
-            Self::OpenApi => &["/v1/openapi.json"],
-            Self::Health => &["/healthz"],
-            Self::Readiness => &["/readyz"],
-            Self::Metrics => &["/metrics"],
-        }
+impl Route {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        ROUTES.iter().map(|(route, ..)| *route)
     }
 
     /// Returns the methods that the route supports, in the format of the `Allow` header.
-    pub(crate) const fn methods(self) -> &'static str {
-        match self {
-            Self::Items => "GET, HEAD, PUT, DELETE, POST, PATCH",
-            Self::Cell => "GET, HEAD, PUT, DELETE",
-            Self::Record => "GET, HEAD, PUT, PATCH",
-            Self::Table => "GET, HEAD, PUT, PATCH, DELETE",
-            Self::Row | Self::Range => "GET, HEAD, DELETE",
-            Self::Values => "GET, HEAD, POST",
-            Self::Batch => "POST",
-            Self::Watch => "GET",
-            Self::Tables
-            | Self::Keys
-            | Self::Scan
-            | Self::Rows
-            | Self::Status
-            | Self::OpenApi
-            | Self::Health
-            | Self::Readiness
-            | Self::Metrics => "GET, HEAD",
-        }
+    pub(crate) fn methods(self) -> &'static str {
+        ROUTES.iter().find(|(route, ..)| *route == self).map(|(_, methods, _)| *methods).expect("the route is listed")
+    }
+
+    /// Returns the route's path templates. Each `{placeholder}` is a percent-encoded byte string.
+    pub(crate) fn paths(self) -> &'static [&'static str] {
+        ROUTES.iter().find(|(route, ..)| *route == self).map(|(.., paths)| *paths).expect("the route is listed")
     }
 
     /// Returns the fixed prefix of the route's paths, which is also its name in stats.
@@ -134,11 +102,11 @@ impl Route {
             Some(rest) => route.has_params() && rest.starts_with('/'),
             None => false,
         };
-        Self::ALL.into_iter().find(matches)
+        Self::all().find(matches)
     }
 
     /// Returns a comma-separated list of all path templates, for the error about an unknown path.
     pub(crate) fn all_paths() -> String {
-        Self::ALL.into_iter().flat_map(Self::paths).copied().collect::<Vec<_>>().join(", ")
+        Self::all().flat_map(Self::paths).copied().collect::<Vec<_>>().join(", ")
     }
 }
