@@ -102,16 +102,7 @@ impl ErrorCode {
     const fn is_retryable(self) -> bool {
         match self {
             Self::Failed(code) => code.is_retryable(),
-            Self::BodyTimedOut | Self::NotReady | Self::Internal => true,
-            Self::NotFound
-            | Self::ConditionFailed
-            | Self::WriteIdOutOfRange
-            | Self::CursorExpired
-            | Self::TargetRewritten
-            | Self::NoSuchPath
-            | Self::NoSuchMethod(_)
-            | Self::NotAuthenticated(_)
-            | Self::HeadersTooLarge => false,
+            _ => matches!(self, Self::BodyTimedOut | Self::NotReady | Self::Internal),
         }
     }
 
@@ -330,17 +321,7 @@ impl ApiError {
             ErrorCode::NotAuthenticated(challenge) => {
                 headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
             }
-            ErrorCode::Failed(_)
-            | ErrorCode::HeadersTooLarge
-            | ErrorCode::BodyTimedOut
-            | ErrorCode::NotFound
-            | ErrorCode::ConditionFailed
-            | ErrorCode::WriteIdOutOfRange
-            | ErrorCode::CursorExpired
-            | ErrorCode::TargetRewritten
-            | ErrorCode::NoSuchPath
-            | ErrorCode::NotReady
-            | ErrorCode::Internal => {}
+            _ => {}
         }
         response
     }

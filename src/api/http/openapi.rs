@@ -20,8 +20,11 @@ use serde_json::{Value as Json, json};
 
 use crate::access::AccessRule;
 use crate::error::{ErrorBody, ErrorCode};
-use crate::parameter_names;
-use crate::parameter_names::{ParamSpec, ParamType, QuerySpec};
+use crate::parameter_names::{
+    BATCH, BATCH_HEADERS, CELL, CELL_WRITE, DELETE, ESCAPED_PARAM, FAMILY, ITEM_POST, KEY_DELETE, KEYS, MODEL_HEADERS,
+    ParamSpec, ParamType, QuerySpec, RANGE, READ, READ_HEADERS, RECORD_UPDATE, ROW, ROWS, SCAN, TABLE_READ,
+    TABLE_UPDATE, TABLE_WRITE, TARGET_PARAM, TOUCH, VALUE_WRITE, VALUES, WATCH, WATCH_HEADERS, WRITE, WRITE_HEADERS,
+};
 use crate::reply::{EXPIRES, OCTET_STREAM, VERSIONS, VersionsJson, WriteResultJson};
 use crate::response::{CONTEXT, ETAG, JSON, REQUEST_ID, WRITE_ID};
 use crate::routes::Route;
@@ -82,10 +85,8 @@ impl OpenApiDocument {
         for route in Route::all() {
             for path in route.paths() {
                 let operation = |method: &str| {
-                    (
-                        method.to_ascii_lowercase(),
-                        OperationSpec::for_route(route, path, method, &mut schemas).into_json(route, path, method),
-                    )
+                    let spec = OperationSpec::for_route(route, path, method, &mut schemas);
+                    (method.to_ascii_lowercase(), spec.into_json(route, path, method))
                 };
                 paths.insert(*path, route.methods().split(", ").map(operation).collect());
             }
@@ -118,6 +119,9 @@ impl OpenApiDocument {
     }
 }
 
+/// The media types of a body, each with its schema.
+type Content = Vec<(&'static str, Json)>;
+
 /// The JSON Schema generators for request and response bodies.
 struct Schemas {
     request: SchemaGenerator,
@@ -139,7 +143,7 @@ impl Schemas {
     }
 
     /// Returns the media type and schema of a JSON response of type `T`.
-    fn json_content<T: JsonSchema>(&mut self) -> Vec<(&'static str, Json)> {
+    fn json_content<T: JsonSchema>(&mut self) -> Content {
         vec![(JSON, self.response.subschema_for::<T>().to_value())]
     }
 
@@ -169,14 +173,8 @@ struct OperationSpec {
 struct ResponseSpec {
     status: StatusCode,
     description: &'static str,
-    content: Vec<(&'static str, Json)>,
+    content: Content,
     headers: &'static [&'static str],
-}
-
-impl ResponseSpec {
-    fn ok(description: &'static str, content: Vec<(&'static str, Json)>, headers: &'static [&'static str]) -> Self {
-        Self { status: StatusCode::OK, description, content, headers }
-    }
 }
 
 /// The errors that any route can return. They come from the access checks and the header limits.
@@ -188,119 +186,140 @@ const COMMON_ERRORS: [ErrorCode; 5] = [
     ErrorCode::HeadersTooLarge,
 ];
 
-/// Returns the possible errors of a data operation: every shard failure except `excluded`, the errors of the HTTP
-/// layer, and `extra`.
-fn data_errors(excluded: &[FailureCode], extra: &[ErrorCode]) -> Vec<ErrorCode> {
-    let shard_errors = FailureCode::ALL.into_iter().filter(|code| !excluded.contains(code)).map(ErrorCode::Failed);
-    shard_errors
-        .chain([
-            ErrorCode::TargetRewritten,
-            ErrorCode::HeadersTooLarge,
-            ErrorCode::NotAuthenticated(""),
-            ErrorCode::Internal,
-        ])
-        .chain(extra.iter().copied())
-        .collect()
-}
-
 /// The failures that only writes can have: a reused write ID and a full disk.
 const WRITE_ONLY_FAILURES: &[FailureCode] = &[FailureCode::Conflict, FailureCode::DiskFull];
 
 impl OperationSpec {
     fn for_route(route: Route, path: &str, method: &str, schemas: &mut Schemas) -> Self {
+        let binary = json!({"type": "string", "format": "binary"});
         match (route, method) {
-            (Route::Items, "PUT") => Self {
-                summary: "Write an item",
-                body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
-                ..Self::item_write(schemas)
-            },
-            (Route::Items, "DELETE") => {
-                Self { summary: "Delete an item", query: Some(&parameter_names::DELETE), ..Self::item_write(schemas) }
-            }
+            (Route::Items, "PUT") => Self::item_write("Write an item", &WRITE, schemas).body(OCTET_STREAM, &binary),
+            (Route::Items, "DELETE") => Self::item_write("Delete an item", &DELETE, schemas),
             (Route::Items, "POST") => Self::add_or_resolve(schemas),
-            (Route::Items, "PATCH") => Self::touch(schemas),
-            (Route::Items, _) => Self::read(schemas),
-            (Route::Tables | Route::Table, _) | (Route::Range, "DELETE") => Self::for_tables(route, method, schemas),
-            (Route::Range, _) => Self {
-                summary: "Read the items of a key in sort key order",
-                query: Some(&parameter_names::RANGE),
-                ..Self::json_operation(
-                    "One page of items. It can be empty even if more follow; continue until `next` is null.",
-                    schemas.json_content::<PageJson>(),
-                    data_errors(WRITE_ONLY_FAILURES, &[]),
-                )
-            },
-            (Route::Keys | Route::Scan | Route::Rows, _) => Self::scan(route, schemas),
-            (Route::Watch, _) => Self::watch(schemas),
-            (Route::Values, method) => Self::for_values(method, schemas),
-            (Route::Record, "GET" | "HEAD") => Self {
-                summary: "Read the attributes of a record",
-                query: Some(&parameter_names::READ),
-                ..Self::json_operation(
-                    "The record's attributes, with concurrent updates merged.",
-                    schemas.json_content::<RecordJson>(),
-                    // `conflict` means here that the item is not a record.
-                    data_errors(&[FailureCode::DiskFull], &[ErrorCode::NotFound]),
-                )
-            },
-            (Route::Record, method) => Self {
-                summary: match method {
-                    "PUT" => "Replace all attributes of a record",
-                    _ => "Set or remove attributes of a record, and keep the others",
-                },
-                query: Some(&parameter_names::RECORD_UPDATE),
-                headers: parameter_names::MODEL_HEADERS,
-                body: Some(
-                    json!({JSON: {"schema": schema_ref(if method == "PUT" { "Attributes" } else { "RecordUpdate" })}}),
+            (Route::Items, "PATCH") => Self::write("Change only the expiry of an item or a record", &TOUCH)
+                .headers(MODEL_HEADERS)
+                .errors(&[ErrorCode::NotFound])
+                .returns(
+                    "All values have the new expiry. The request needs ttl_ms or expires_at, and is safe to repeat.",
+                    schemas.json_content::<TouchResultJson>(),
                 ),
-                ..Self::write(schemas)
-            },
-            (Route::Row | Route::Cell, "DELETE") => Self {
-                summary: "Delete cells with all their versions",
-                query: Some(&parameter_names::DELETE),
-                ..Self::json_operation(
-                    "The number of deleted cells.",
-                    schemas.json_content::<DeleteResultJson>(),
-                    data_errors(&[], &[]),
-                )
-            },
-            (Route::Cell, "PUT") => Self::cell_write(schemas),
-            (Route::Row | Route::Cell, _) => Self {
-                summary: "Read cells, ordered by family and column, newest version first",
-                query: Some(match route {
-                    Route::Cell => &parameter_names::CELL,
-                    _ if path.contains("{family}") => &parameter_names::FAMILY,
-                    _ => &parameter_names::ROW,
-                }),
-                ..Self::json_operation(
+            (Route::Items, _) => Self::item_read(binary, schemas),
+            (Route::Tables | Route::Table, _) | (Route::Range, "DELETE") => Self::for_tables(route, method, schemas),
+            (Route::Range, _) => Self::read("Read the items of a key in sort key order", &RANGE).returns(
+                "One page of items. It can be empty even if more follow; continue until `next` is null.",
+                schemas.json_content::<PageJson>(),
+            ),
+            (Route::Keys, _) => Self::scan("List the keys of a table", &KEYS, schemas.json_content::<KeysJson>()),
+            (Route::Scan, _) => {
+                Self::scan("Read the items of a table with their values", &SCAN, schemas.json_content::<ItemsJson>())
+            }
+            (Route::Rows, _) => Self::scan("Read the rows of a table", &ROWS, schemas.json_content::<RowsJson>()),
+            (Route::Watch, _) => Self::watch(schemas),
+            (Route::Values, "POST") => Self::value_write("Add a value to a set, or remove one", &VALUE_WRITE, schemas)
+                .body(OCTET_STREAM, &binary),
+            (Route::Values, _) => Self::read("Read the values of a set in sorted order", &VALUES).returns(
+                "One page of values. It can be empty even if more follow; continue until `next` is null.",
+                schemas.json_content::<ValuesJson>(),
+            ),
+            // `conflict` means here that the item is not a record.
+            (Route::Record, "GET" | "HEAD") => {
+                Self::data("Read the attributes of a record", &READ, &[FailureCode::DiskFull])
+                    .errors(&[ErrorCode::NotFound])
+                    .returns(
+                        "The record's attributes, with concurrent updates merged.",
+                        schemas.json_content::<RecordJson>(),
+                    )
+            }
+            (Route::Record, "PUT") => Self::value_write("Replace all attributes of a record", &RECORD_UPDATE, schemas)
+                .body(JSON, &schema_ref("Attributes")),
+            (Route::Record, _) => {
+                Self::value_write("Set or remove attributes of a record, and keep the others", &RECORD_UPDATE, schemas)
+                    .body(JSON, &schema_ref("RecordUpdate"))
+            }
+            (Route::Row | Route::Cell, "DELETE") => Self::write("Delete cells with all their versions", &DELETE)
+                .returns("The number of deleted cells.", schemas.json_content::<DeleteResultJson>()),
+            (Route::Cell, "PUT") => Self::value_write("Write a cell", &CELL_WRITE, schemas)
+                .body(OCTET_STREAM, &binary)
+                .errors(&[ErrorCode::WriteIdOutOfRange]),
+            (Route::Row | Route::Cell, _) => {
+                let query = match route {
+                    Route::Cell => &CELL,
+                    _ if path.contains("{family}") => &FAMILY,
+                    _ => &ROW,
+                };
+                Self::read("Read cells, ordered by family and column, newest version first", query).returns(
                     "One page of cells. A row without cells returns an empty page.",
                     schemas.json_content::<CellsJson>(),
-                    data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
-            },
-            (Route::Batch, _) => Self {
-                summary: "Execute up to 100 independent reads and writes",
-                query: Some(&parameter_names::BATCH),
-                headers: parameter_names::BATCH_HEADERS,
-                body: Some(json!({JSON: {"schema": schemas.request.subschema_for::<Vec<BatchOperation<'_>>>()}})),
-                ..Self::json_operation(
-                    "One result per operation, in request order.",
-                    schemas.json_content::<Vec<BatchResultJson>>(),
-                    data_errors(&[], &[ErrorCode::BodyTimedOut]),
-                )
-            },
-            (Route::Status, _) => Self::info_operation("Get the cluster status", schemas.json_content::<StatusJson>()),
-            (Route::OpenApi, _) => Self::info_operation("Get this document", vec![(JSON, json!({"type": "object"}))]),
-            (Route::Health, _) => {
-                let base = Self::info_operation("Check that the process is alive", text_content());
-                Self { errors: [&base.errors[..], &[ErrorCode::NotReady]].concat(), ..base }
             }
-            (Route::Metrics, _) => Self::info_operation("Get the Prometheus metrics", text_content()),
+            (Route::Batch, _) => Self::write("Execute up to 100 independent reads and writes", &BATCH)
+                .headers(BATCH_HEADERS)
+                .body(JSON, schemas.request.subschema_for::<Vec<BatchOperation<'_>>>().as_value())
+                .errors(&[ErrorCode::BodyTimedOut])
+                .returns("One result per operation, in request order.", schemas.json_content::<Vec<BatchResultJson>>()),
+            (Route::Status, _) => Self::info("Get the cluster status", schemas.json_content::<StatusJson>()),
+            (Route::OpenApi, _) => Self::info("Get this document", vec![(JSON, json!({"type": "object"}))]),
+            (Route::Health, _) => {
+                Self::info("Check that the process is alive", text_content()).errors(&[ErrorCode::NotReady])
+            }
+            (Route::Metrics, _) => Self::info("Get the Prometheus metrics", text_content()),
             (Route::Readiness, _) => {
-                let base = Self::info_operation("Check that the node is ready for requests", text_content());
-                Self { errors: [&base.errors[..], &[ErrorCode::NotReady]].concat(), ..base }
+                Self::info("Check that the node is ready for requests", text_content()).errors(&[ErrorCode::NotReady])
             }
         }
+    }
+
+    /// Starts a data operation. It can have every shard failure except `excluded`, and the errors of the HTTP layer.
+    fn data(summary: &'static str, query: &'static QuerySpec, excluded: &[FailureCode]) -> Self {
+        let errors = FailureCode::ALL.into_iter().filter(|code| !excluded.contains(code)).map(ErrorCode::Failed);
+        Self { summary, query: Some(query), errors: errors.collect(), ..Self::default() }.errors(&[
+            ErrorCode::TargetRewritten,
+            ErrorCode::HeadersTooLarge,
+            ErrorCode::NotAuthenticated(""),
+            ErrorCode::Internal,
+        ])
+    }
+
+    fn read(summary: &'static str, query: &'static QuerySpec) -> Self {
+        Self::data(summary, query, WRITE_ONLY_FAILURES)
+    }
+
+    fn write(summary: &'static str, query: &'static QuerySpec) -> Self {
+        Self::data(summary, query, &[])
+    }
+
+    fn info(summary: &'static str, content: Content) -> Self {
+        Self { summary, ..Self::default() }.errors(&COMMON_ERRORS).returns("The request succeeded.", content)
+    }
+
+    fn headers(self, headers: &'static [ParamSpec]) -> Self {
+        Self { headers, ..self }
+    }
+
+    fn body(self, media_type: &str, schema: &Json) -> Self {
+        Self { body: Some(json!({media_type: {"schema": schema}})), ..self }
+    }
+
+    /// Adds possible errors.
+    fn errors(mut self, errors: &[ErrorCode]) -> Self {
+        self.errors.extend(errors);
+        self
+    }
+
+    /// Adds a response with status 200, and without custom headers.
+    fn returns(self, description: &'static str, content: Content) -> Self {
+        self.response(StatusCode::OK, description, content, &[])
+    }
+
+    fn response(
+        mut self,
+        status: StatusCode,
+        description: &'static str,
+        content: Content,
+        headers: &'static [&'static str],
+    ) -> Self {
+        self.successes.push(ResponseSpec { status, description, content, headers });
+        self
     }
 
     fn watch(schemas: &mut Schemas) -> Self {
@@ -310,204 +329,79 @@ impl OperationSpec {
             "checkpoint": schemas.response.subschema_for::<CheckpointJson<'_>>(),
             "error": schema_ref("Error"),
         });
-        Self {
-            summary: "Stream the changes of a table",
-            query: Some(&parameter_names::WATCH),
-            headers: parameter_names::WATCH_HEADERS,
-            ..Self::json_operation(
-                "An endless stream of server-sent events with JSON data: `change` (WatchChange), `checkpoint` \
-                 (WatchCheckpoint) at the start and every second, and `error` (Error), which ends it. Use a client \
-                 that does not wait for the end of the body.",
-                vec![(EVENT_STREAM, json!({"type": "string", "x-events": events}))],
-                data_errors(WRITE_ONLY_FAILURES, &[ErrorCode::CursorExpired]),
-            )
-        }
+        let description = "An endless stream of server-sent events with JSON data: `change` (WatchChange), \
+            `checkpoint` (WatchCheckpoint) at the start and every second, and `error` (Error), which ends it. Use a \
+            client that does not wait for the end of the body.";
+        Self::read("Stream the changes of a table", &WATCH)
+            .headers(WATCH_HEADERS)
+            .errors(&[ErrorCode::CursorExpired])
+            .returns(description, vec![(EVENT_STREAM, json!({"type": "string", "x-events": events}))])
     }
 
-    fn scan(route: Route, schemas: &mut Schemas) -> Self {
-        let (summary, query, content) = match route {
-            Route::Scan => (
-                "Read the items of a table with their values",
-                &parameter_names::SCAN,
-                schemas.json_content::<ItemsJson>(),
-            ),
-            Route::Rows => ("Read the rows of a table", &parameter_names::ROWS, schemas.json_content::<RowsJson>()),
-            _ => ("List the keys of a table", &parameter_names::KEYS, schemas.json_content::<KeysJson>()),
-        };
+    fn scan(summary: &'static str, query: &'static QuerySpec, content: Content) -> Self {
         let description = "One page, sorted by key if the table is ordered, and otherwise in hash order. It can be \
             short or empty even if more follow; continue until `next` is null.";
-        Self {
-            summary,
-            query: Some(query),
-            ..Self::json_operation(description, content, data_errors(WRITE_ONLY_FAILURES, &[]))
-        }
-    }
-
-    fn touch(schemas: &mut Schemas) -> Self {
-        Self {
-            summary: "Change only the expiry of an item or a record",
-            query: Some(&parameter_names::TOUCH),
-            headers: parameter_names::MODEL_HEADERS,
-            ..Self::json_operation(
-                "All values have the new expiry. The request needs ttl_ms or expires_at, and is safe to repeat.",
-                schemas.json_content::<TouchResultJson>(),
-                data_errors(&[], &[ErrorCode::NotFound]),
-            )
-        }
+        Self::read(summary, query).returns(description, content)
     }
 
     /// Describes the operations on a table or on a whole key.
     fn for_tables(route: Route, method: &str, schemas: &mut Schemas) -> Self {
-        let read = |summary, content| Self {
-            summary,
-            query: Some(&parameter_names::TABLE_READ),
-            ..Self::json_operation("The request succeeded.", content, data_errors(WRITE_ONLY_FAILURES, &[]))
+        let read = |summary, content| Self::read(summary, &TABLE_READ).returns("The request succeeded.", content);
+        let long = |summary, query, content: Content| {
+            let unfinished = "The operation is not finished. Send the same request again, with `next` as `after`.";
+            Self::write(summary, query)
+                .errors(&[ErrorCode::BodyTimedOut])
+                .returns("The operation is finished.", content.clone())
+                .response(StatusCode::ACCEPTED, unfinished, content, &[])
         };
-        let long = |summary, query, content: Vec<(&'static str, Json)>| Self {
-            summary,
-            query: Some(query),
-            successes: vec![
-                ResponseSpec::ok("The operation is finished.", content.clone(), &[]),
-                ResponseSpec {
-                    status: StatusCode::ACCEPTED,
-                    description: "The operation is not finished. Send the same request again, with `next` as `after`.",
-                    content,
-                    headers: &[],
-                },
-            ],
-            errors: data_errors(&[], &[ErrorCode::BodyTimedOut]),
-            ..Self::default()
-        };
-        let body = Some(json!({JSON: {"schema": schema_ref("SettingsChange")}}));
+        let settings = schema_ref("SettingsChange");
         let deleted = schemas.json_content::<DeleteProgressJson>();
         let changed = schemas.json_content::<TableProgressJson>();
         match (route, method) {
-            (Route::Range, _) => long("Delete all items of a key", &parameter_names::KEY_DELETE, deleted),
+            (Route::Range, _) => long("Delete all items of a key", &KEY_DELETE, deleted),
             (Route::Tables, _) => read("List the tables that you may read", schemas.json_content::<TableListJson>()),
-            (_, "PUT") => {
-                Self { body, ..long("Create the settings of a table", &parameter_names::TABLE_WRITE, changed) }
-            }
-            (_, "PATCH") => {
-                Self { body, ..long("Change settings of a table", &parameter_names::TABLE_UPDATE, changed) }
-            }
-            (_, "DELETE") => {
-                long("Delete all items and the settings of a table", &parameter_names::TABLE_WRITE, deleted)
-            }
+            (_, "PUT") => long("Create the settings of a table", &TABLE_WRITE, changed).body(JSON, &settings),
+            (_, "PATCH") => long("Change settings of a table", &TABLE_UPDATE, changed).body(JSON, &settings),
+            (_, "DELETE") => long("Delete all items and the settings of a table", &TABLE_WRITE, deleted),
             _ => read("Read the settings of a table", schemas.json_content::<SettingsJson>()),
         }
     }
 
-    fn for_values(method: &str, schemas: &mut Schemas) -> Self {
-        match method {
-            "POST" => Self {
-                summary: "Add a value to a set, or remove one",
-                query: Some(&parameter_names::VALUE_WRITE),
-                headers: parameter_names::MODEL_HEADERS,
-                body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
-                ..Self::write(schemas)
-            },
-            _ => Self {
-                summary: "Read the values of a set in sorted order",
-                query: Some(&parameter_names::VALUES),
-                ..Self::json_operation(
-                    "One page of values. It can be empty even if more follow; continue until `next` is null.",
-                    schemas.json_content::<ValuesJson>(),
-                    data_errors(WRITE_ONLY_FAILURES, &[]),
-                )
-            },
-        }
-    }
-
-    /// Describes a data operation with a JSON response.
-    fn json_operation(description: &'static str, content: Vec<(&'static str, Json)>, errors: Vec<ErrorCode>) -> Self {
-        Self { successes: vec![ResponseSpec::ok(description, content, &[])], errors, ..Self::default() }
-    }
-
-    fn info_operation(summary: &'static str, content: Vec<(&'static str, Json)>) -> Self {
-        Self {
-            summary,
-            successes: vec![ResponseSpec::ok("The request succeeded.", content, &[])],
-            errors: COMMON_ERRORS.to_vec(),
-            ..Self::default()
-        }
-    }
-
-    fn read(schemas: &mut Schemas) -> Self {
+    fn item_read(value_schema: Json, schemas: &mut Schemas) -> Self {
         let several = schemas.json_content::<VersionsJson>();
-        let one = [vec![(OCTET_STREAM, json!({"type": "string", "format": "binary"}))], several.clone()].concat();
-        Self {
-            summary: "Read an item",
-            query: Some(&parameter_names::READ),
-            headers: parameter_names::READ_HEADERS,
-            successes: vec![
-                ResponseSpec::ok(
-                    "The item's value, or all of its versions if the request accepts application/json.",
-                    one,
-                    &[CONTEXT, VERSIONS, EXPIRES, ETAG],
-                ),
-                ResponseSpec {
-                    status: StatusCode::MULTIPLE_CHOICES,
-                    description: "The item has siblings. To resolve them, write a merged value with the returned \
-                        context.",
-                    content: several,
-                    headers: &[CONTEXT, VERSIONS],
-                },
-                ResponseSpec {
-                    status: StatusCode::NOT_MODIFIED,
-                    description: "The item matches If-None-Match.",
-                    content: Vec::new(),
-                    headers: &[CONTEXT, ETAG],
-                },
-            ],
-            errors: data_errors(WRITE_ONLY_FAILURES, &[ErrorCode::NotFound, ErrorCode::ConditionFailed]),
-            ..Self::default()
-        }
+        let one = [vec![(OCTET_STREAM, value_schema)], several.clone()].concat();
+        let value = "The item's value, or all of its versions if the request accepts application/json.";
+        let siblings = "The item has siblings. To resolve them, write a merged value with the returned context.";
+        Self::read("Read an item", &READ)
+            .headers(READ_HEADERS)
+            .errors(&[ErrorCode::NotFound, ErrorCode::ConditionFailed])
+            .response(StatusCode::OK, value, one, &[CONTEXT, VERSIONS, EXPIRES, ETAG])
+            .response(StatusCode::MULTIPLE_CHOICES, siblings, several, &[CONTEXT, VERSIONS])
+            .response(StatusCode::NOT_MODIFIED, "The item matches If-None-Match.", Vec::new(), &[CONTEXT, ETAG])
     }
 
-    fn item_write(schemas: &mut Schemas) -> Self {
-        let mut write = Self { headers: parameter_names::WRITE_HEADERS, ..Self::write(schemas) };
-        write.successes.iter_mut().for_each(|success| success.headers = &[CONTEXT, WRITE_ID, ETAG]);
-        write.errors.extend([ErrorCode::ConditionFailed, ErrorCode::WriteIdOutOfRange]);
-        write
+    /// Describes a write of one version, which has a write ID.
+    fn value_write(summary: &'static str, query: &'static QuerySpec, schemas: &mut Schemas) -> Self {
+        let description = "The write succeeded. The body lists the nodes that stored it.";
+        let write = Self::write(summary, query).headers(MODEL_HEADERS).errors(&[ErrorCode::BodyTimedOut]);
+        write.response(StatusCode::OK, description, schemas.json_content::<WriteResultJson>(), &[CONTEXT, WRITE_ID])
     }
 
-    fn cell_write(schemas: &mut Schemas) -> Self {
-        Self {
-            summary: "Write a cell",
-            query: Some(&parameter_names::CELL_WRITE),
-            headers: parameter_names::MODEL_HEADERS,
-            body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
-            errors: data_errors(&[], &[ErrorCode::BodyTimedOut, ErrorCode::WriteIdOutOfRange]),
-            ..Self::write(schemas)
-        }
+    fn item_write(summary: &'static str, query: &'static QuerySpec, schemas: &mut Schemas) -> Self {
+        let mut write = Self::value_write(summary, query, schemas).headers(WRITE_HEADERS);
+        write.successes[0].headers = &[CONTEXT, WRITE_ID, ETAG];
+        write.errors(&[ErrorCode::ConditionFailed, ErrorCode::WriteIdOutOfRange])
     }
 
     fn add_or_resolve(schemas: &mut Schemas) -> Self {
         let results =
             [schemas.response.subschema_for::<WriteResultJson>(), schemas.response.subschema_for::<ResolutionJson>()];
-        Self {
-            summary: "Add to a counter, or resolve a write whose outcome is unknown (only for .cas tables)",
-            query: Some(&parameter_names::ITEM_POST),
-            successes: vec![ResponseSpec::ok(
-                "The applied addition with its sum, or the final outcome of the resolved write.",
-                vec![(JSON, json!({"anyOf": results}))],
-                &[CONTEXT, WRITE_ID, ETAG],
-            )],
-            ..Self::item_write(schemas)
-        }
-    }
-
-    fn write(schemas: &mut Schemas) -> Self {
-        Self {
-            query: Some(&parameter_names::WRITE),
-            successes: vec![ResponseSpec::ok(
-                "The write succeeded. The body lists the nodes that stored it.",
-                schemas.json_content::<WriteResultJson>(),
-                &[CONTEXT, WRITE_ID],
-            )],
-            errors: data_errors(&[], &[ErrorCode::BodyTimedOut]),
-            ..Self::default()
-        }
+        let summary = "Add to a counter, or resolve a write whose outcome is unknown (only for .cas tables)";
+        let mut post = Self::item_write(summary, &ITEM_POST, schemas);
+        post.successes[0].description =
+            "The applied addition with its sum, or the final outcome of the resolved write.";
+        post.successes[0].content = vec![(JSON, json!({"anyOf": results}))];
+        post
     }
 
     fn into_json(mut self, route: Route, path: &str, method: &str) -> Json {
@@ -522,10 +416,10 @@ impl OperationSpec {
         };
         let segments = path.split(['/', '.']).filter(|segment| !matches!(*segment, "" | "v1"));
         let name = segments.map(|segment| segment.trim_matches(['{', '}'])).collect::<Vec<_>>().join("_");
-        let escaped = route.has_key().then_some(&parameter_names::ESCAPED_PARAM);
+        let escaped = route.has_key().then_some(&ESCAPED_PARAM);
         let query_params = self.query.iter().flat_map(|query| query.params).chain(escaped);
         let query_params = query_params.map(|name| parameter(name, "query"));
-        let target = route.is_data().then_some(&parameter_names::TARGET_PARAM);
+        let target = route.is_data().then_some(&TARGET_PARAM);
         let headers = self.headers.iter().chain(target).map(|name| parameter(name, "header"));
         let mut json = json!({
             "operationId": format!("{}_{name}", method.to_ascii_lowercase()),
@@ -625,7 +519,7 @@ pub(crate) fn schema_ref(name: &str) -> Json {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
-fn text_content() -> Vec<(&'static str, Json)> {
+fn text_content() -> Content {
     vec![("text/plain", json!({"type": "string"}))]
 }
 
