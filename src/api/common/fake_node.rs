@@ -36,7 +36,6 @@ use ring::hmac;
 use tokio::sync::{Notify, oneshot};
 
 use crate::audit::AuditEvent;
-use crate::sigv4::to_hex;
 use crate::{Backend, BufferKind, ClientIdentity, HttpCounters, NodeMemory, PendingReply, ShardRequest};
 
 /// An override for the fake node's next reply.
@@ -588,7 +587,7 @@ pub fn sign_v4(secret: &str, scope: &str, message: &str) -> String {
     let sign = |key: Vec<u8>, text: &str| {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
     };
-    to_hex(&scope.split('/').chain([message]).fold(format!("AWS4{secret}").into_bytes(), sign))
+    hex::encode(scope.split('/').chain([message]).fold(format!("AWS4{secret}").into_bytes(), sign))
 }
 
 /// Returns the number of replicas that a request needs among three.

@@ -13,7 +13,6 @@ use base64::engine::general_purpose::STANDARD;
 use crc_fast::CrcAlgorithm;
 use futures_util::TryStreamExt as _;
 use md5::{Digest as _, Md5};
-use quorate_frontend::sigv4::to_hex;
 use quorate_model::objects::{ByteSource, ChecksumType, ObjectDigest, ObjectLabels};
 use ring::digest;
 
@@ -288,7 +287,7 @@ impl BodyHasher {
         let md5 = state.md5.finalize();
         let headers = state.checksums.into_iter().map(|(header, state)| (header.to_owned(), state.finish())).collect();
         declared.verify(state.bytes, &md5, &headers).map_err(io::Error::other)?;
-        Ok(ObjectDigest { headers, ..to_hex(&md5).into() })
+        Ok(ObjectDigest { headers, ..hex::encode(md5).into() })
     }
 }
 
@@ -298,15 +297,9 @@ pub(super) fn multipart_etag<'a>(etags: impl ExactSizeIterator<Item = &'a str>) 
     let count = etags.len();
     for etag in etags {
         // The parts of an unfinished restore have no MD5, so hash the text of their ETag instead.
-        md5.update(unhex(etag).unwrap_or_else(|| etag.as_bytes().to_vec()));
+        md5.update(hex::decode(etag).unwrap_or_else(|_| etag.as_bytes().to_vec()));
     }
-    format!("{}-{count}", to_hex(&md5.finalize()))
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.as_bytes();
-    let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    if digits.len().is_multiple_of(2) { digits.chunks(2).map(byte).collect() } else { None }
+    format!("{}-{count}", hex::encode(md5.finalize()))
 }
 
 #[cfg(test)]
@@ -361,8 +354,8 @@ mod tests {
         let part = "5d41402abc4b2a76b9719d911017c592";
         let etag = multipart_etag([part, part].into_iter());
         let mut md5 = Md5::new();
-        md5.update(unhex(part).unwrap());
-        md5.update(unhex(part).unwrap());
-        assert_eq!(etag, format!("{}-2", to_hex(&md5.finalize())));
+        md5.update(hex::decode(part).unwrap());
+        md5.update(hex::decode(part).unwrap());
+        assert_eq!(etag, format!("{}-2", hex::encode(md5.finalize())));
     }
 }

@@ -58,7 +58,7 @@ pub fn summarize_certificate(certificate: &CertificateDer<'_>) -> Result<Certifi
     Ok(CertificateSummary {
         uri: uri_of(certificate)?,
         issuer: parsed.issuer().to_string(),
-        serial: to_hex(parsed.raw_serial()),
+        serial: hex::encode(parsed.raw_serial()),
         validity: Validity::from_certificate(certificate)?,
         purposes,
         hosts: hosts_of(certificate)?,
@@ -76,13 +76,6 @@ pub fn summarize_crl(crl: &CertificateRevocationListDer<'_>) -> Result<CrlSummar
         issuer: parsed.issuer().to_string(),
         issued_at: CertTime::from_unix(parsed.last_update().timestamp()),
         number: revocation::crl_number(&parsed),
-        revoked: entries.into_iter().map(|entry| (to_hex(&entry.serial), entry.revoked_at)).collect(),
-    })
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut hex, byte| {
-        hex.extend([byte >> 4, byte & 15].map(|nibble| char::from_digit(u32::from(nibble), 16).unwrap_or('?')));
-        hex
+        revoked: entries.into_iter().map(|entry| (hex::encode(&entry.serial), entry.revoked_at)).collect(),
     })
 }

@@ -1,7 +1,6 @@
 //! The signatures of the requests in a script, made with the access key of the in-memory node.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderName, HeaderValue};
@@ -42,7 +41,7 @@ impl Signer {
 
     fn sign(&self, algorithm_suffix: &str, text: &str) -> String {
         let text = format!("{ALGORITHM}{algorithm_suffix}\n{}\n{}\n{text}", self.time, self.scope);
-        hex(hmac::sign(&self.key, text.as_bytes()).as_ref())
+        hex::encode(hmac::sign(&self.key, text.as_bytes()))
     }
 }
 
@@ -132,7 +131,7 @@ impl ScriptRequest {
         let policy = STANDARD.encode(policy);
         let form = replace(form, "$CREDENTIAL", format!("{TOKEN}/{}", signer.scope).as_bytes());
         let form = replace(&form, "$DATE", signer.time.as_bytes());
-        let form = replace(&form, "$SIGNATURE", hex(hmac::sign(&signer.key, policy.as_bytes()).as_ref()).as_bytes());
+        let form = replace(&form, "$SIGNATURE", hex::encode(hmac::sign(&signer.key, policy.as_bytes())).as_bytes());
         self.body = replace(&form, "$POLICY", policy.as_bytes());
         Some(())
     }
@@ -167,13 +166,5 @@ fn escape(text: &str, escaped: &'static AsciiSet) -> String {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    hex(digest(&SHA256, bytes).as_ref())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for byte in bytes {
-        write!(text, "{byte:02x}").expect("a string accepts any text");
-    }
-    text
+    hex::encode(digest(&SHA256, bytes))
 }

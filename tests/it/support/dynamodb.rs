@@ -8,7 +8,6 @@ use serde_json::{Value as Json, json};
 
 use super::cluster::{ClusterOptions, TestCluster};
 use super::http::{HttpClient, HttpResponse};
-use super::s3::hex;
 use crate::wait_for;
 
 /// The operations of the service DynamoDB Streams.
@@ -110,7 +109,7 @@ impl DynamoDbClient {
         let scope = format!("{}/us-east-1/dynamodb/aws4_request", &date[..8]);
         let service = if STREAM_OPERATIONS.contains(&operation) { "DynamoDBStreams" } else { "DynamoDB" };
         let target = format!("{service}_20120810.{operation}");
-        let hash = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes).as_ref());
+        let hash = |bytes: &[u8]| hex::encode(digest::digest(&digest::SHA256, bytes));
         let host = self.http.address;
         let canonical =
             format!("POST\n/\n\nhost:{host}\nx-amz-date:{date}\nx-amz-target:{target}\n\n{SIGNED}\n{}", hash(body));
@@ -122,7 +121,7 @@ impl DynamoDbClient {
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={SIGNED}, Signature={}",
             self.key_id,
-            hex(&signature)
+            hex::encode(signature)
         );
         let content_type = "application/x-amz-json-1.0".to_owned();
         [

@@ -74,21 +74,17 @@ impl S3Client {
         let query = query.replace('/', "%2F").replace(';', "%3B");
         let host = self.http.address;
         let canonical = format!("{method}\n{path}\n{query}\nhost:{host}\n{line}\nhost{name}\nUNSIGNED-PAYLOAD");
-        let hash = hex(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
+        let hash = hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()));
         let text = format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{hash}");
         let sign = |key: Vec<u8>, text: &str| {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
         };
         let key = scope.split('/').fold(format!("AWS4{}", self.secret).into_bytes(), sign);
-        format!("{path}?{query}&X-Amz-Signature={}", hex(&sign(key, &text)))
+        format!("{path}?{query}&X-Amz-Signature={}", hex::encode(sign(key, &text)))
     }
 }
 
 /// Returns the target of the version that a request to `path` has added.
 pub(crate) fn version_target(path: &str, response: &HttpResponse) -> String {
     format!("{path}?versionId={}", response.header("x-amz-version-id").expect("the response names a version"))
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
 }

@@ -6,7 +6,7 @@ use axum::http::request::Parts;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use ring::digest::{Context, SHA256};
 
-use super::{ALGORITHM, AwsService, Scope, Signature, SigningKey, is_hex_digest, sorted, to_hex};
+use super::{ALGORITHM, AwsService, Scope, Signature, SigningKey, is_hex_digest, sorted};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
@@ -64,7 +64,7 @@ impl SignedRequest<'_> {
         for part in std::iter::once("\n").chain(list).chain(["\n", self.payload]) {
             hasher.update(part.as_bytes());
         }
-        to_hex(hasher.finish().as_ref())
+        hex::encode(hasher.finish())
     }
 
     fn canonical_query(&self, signature: &Signature<'_>) -> String {

@@ -310,17 +310,10 @@ pub fn format_date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "")
 }
 
-/// Encodes bytes as hexadecimal digits in lower case.
-#[must_use]
-pub fn to_hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
-}
-
 /// Returns the SHA-256 digest of `bytes` in the form in which it is signed.
 #[must_use]
 pub fn hex_digest(bytes: &[u8]) -> String {
-    to_hex(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref())
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
 /// Returns whether `text` has the form of a [`hex_digest`].

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hex::FromHex as _;
 use quorate_pki::Role;
 use quorate_protocol::access::AccessSecret;
 use ring::hmac;
@@ -155,16 +156,6 @@ impl SigningKey {
 
     /// Returns whether `signature` is the hexadecimal signature of `message`. The comparison takes constant time.
     pub(super) fn verify(&self, message: &[u8], signature: &str) -> bool {
-        decode_signature(signature).is_some_and(|signature| hmac::verify(&self.0, message, &signature).is_ok())
+        <[u8; 32]>::from_hex(signature).is_ok_and(|signature| hmac::verify(&self.0, message, &signature).is_ok())
     }
-}
-
-fn decode_signature(text: &str) -> Option<[u8; 32]> {
-    let digits: &[u8; 64] = text.as_bytes().try_into().ok()?;
-    let value = |digit: u8| char::from(digit).to_digit(16);
-    let mut bytes = [0; 32];
-    for (byte, [high, low]) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
-        *byte = u8::try_from(value(*high)? * 16 + value(*low)?).ok()?;
-    }
-    Some(bytes)
 }

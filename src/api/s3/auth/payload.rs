@@ -4,7 +4,7 @@ use std::io;
 
 use axum::http::HeaderMap;
 use futures_util::{TryStreamExt as _, stream};
-use quorate_frontend::sigv4::{ALGORITHM, Signature, is_hex_digest, to_hex};
+use quorate_frontend::sigv4::{ALGORITHM, Signature, is_hex_digest};
 use ring::digest::{Context, SHA256};
 
 use crate::error::{S3Result, s3_error};
@@ -70,7 +70,7 @@ pub(super) fn verify_hash(body: BodyStream, expected: String) -> BodyStream {
             hasher.update(&bytes);
             return Ok(Some((bytes, (body, hasher, expected))));
         }
-        if to_hex(hasher.finish().as_ref()) == expected {
+        if hex::encode(hasher.finish()) == expected {
             return Ok(None);
         }
         Err(io::Error::other(s3_error!(

@@ -1,7 +1,7 @@
 //! AWS Signature Version 4 for the requests of benchmarks.
 
 use std::cell::RefCell;
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::time::SystemTime;
 
 use ring::digest::{SHA256, digest};
@@ -60,7 +60,7 @@ impl Signer {
     /// Returns the headers that authenticate a DynamoDB request and name its operation.
     pub fn sign_dynamodb(&self, host: &str, operation: &str, body: &[u8]) -> Vec<(&'static str, String)> {
         let header = ("x-amz-target", format!("DynamoDB_20120810.{operation}"));
-        let payload = hex(digest(&SHA256, body).as_ref());
+        let payload = hex::encode(digest(&SHA256, body));
         let mut headers = self.sign("dynamodb", &format!("POST\n/\n\nhost:{host}"), header, &payload);
         headers.push(("content-type", "application/x-amz-json-1.0".to_owned()));
         headers
@@ -86,7 +86,7 @@ impl Signer {
             names.extend([";", name]);
         }
         canonical.extend(["\n\n", &names, "\n", payload]);
-        let text = format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{}", hex(digest(&SHA256, canonical.as_bytes()).as_ref()));
+        let text = format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{}", hex::encode(digest(&SHA256, canonical.as_bytes())));
         let mut derived = self.derived.borrow_mut();
         derived.take_if(|(other, _)| *other != scope);
         let (_, key) = derived.get_or_insert_with(|| {
@@ -94,18 +94,11 @@ impl Signer {
             let derive = |key, part: &str| hmac::Key::new(HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref());
             (scope.clone(), scope.split('/').fold(secret, derive))
         });
-        let signature = hex(hmac::sign(key, text.as_bytes()).as_ref());
+        let signature = hex::encode(hmac::sign(key, text.as_bytes()));
         let id = &self.key.id;
         let authorization =
             format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
         headers.push(("authorization", authorization));
         headers
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string accepts any text");
-        text
-    })
 }
