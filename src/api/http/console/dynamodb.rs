@@ -103,13 +103,14 @@ fn typed(value: &Json) -> (&str, &Json) {
     value.as_object().and_then(|object| object.iter().next()).map_or(("", value), |(kind, content)| (kind, content))
 }
 
-/// Formats an attribute value without its types.
+/// Formats an attribute value without its types. A set is in double angle brackets, as in PartiQL.
 fn untyped(value: &Json) -> String {
     let join = |parts: Vec<String>| parts.join(", ");
     match typed(value) {
         ("N", number) => text(number).to_owned(),
         ("NULL", _) => "null".to_owned(),
-        ("NS", set) => format!("[{}]", join(elements(set).iter().map(|element| text(element).to_owned()).collect())),
+        ("NS", set) => format!("<<{}>>", join(elements(set).iter().map(|element| text(element).to_owned()).collect())),
+        ("SS" | "BS", set) => format!("<<{}>>", join(elements(set).iter().map(Json::to_string).collect())),
         ("L", list) => format!("[{}]", join(elements(list).iter().map(untyped).collect())),
         ("M", map) => format!("{{{}}}", untyped_members(map, |_| true)),
         (_, content) => content.to_string(),
@@ -396,4 +397,15 @@ fn item_panels(item: &Json) -> Vec<Panel> {
         preview: Preview::new(item.to_string().as_bytes(), PREVIEW_BYTES),
     };
     vec![Panel::new("Attributes", listed), Panel::new("", vec![Element::Values(vec![card])])]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sets_are_shown_differently_from_lists() {
+        let value = json!({"L": [{"S": "a"}, {"SS": ["a", "b"]}, {"NS": ["1", "2"]}]});
+        assert_eq!(untyped(&value), r#"["a", <<"a", "b">>, <<1, 2>>]"#);
+    }
 }
