@@ -23,7 +23,8 @@ pub(crate) const MIB: usize = 1 << 20;
 #[ignore = "system"]
 fn upload_and_download_each_survive_a_node_crash() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
-    let (runtime, original) = (runtime(), random_bytes(1, 48 * MIB + 7));
+    let runtime = runtime();
+    let original = random_bytes(1, 48 * MIB + 7);
     let client = cluster.client(&runtime);
     cluster.put_object("photos/cat", &random_bytes(2, 5 * MIB)).expect("upload the object");
 
@@ -116,7 +117,8 @@ pub(crate) fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -
 #[ignore = "system"]
 fn chunks_of_a_replaced_object_are_garbage_collected() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
-    let (runtime, new) = (runtime(), random_bytes(6, 3 * MIB));
+    let runtime = runtime();
+    let new = random_bytes(6, 3 * MIB);
     for original in [&random_bytes(5, 5 * MIB), &new] {
         cluster.put_object("photos/cat", original).expect("upload the object");
     }

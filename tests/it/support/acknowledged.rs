@@ -14,7 +14,8 @@ pub(crate) type Acknowledged = BTreeMap<String, String>;
 /// Writes items through one node, asserts that each is acknowledged and records it in `acked`.
 pub(crate) fn write(http: &HttpClient, keys: Range<usize>, acked: &mut Acknowledged) {
     for key in keys {
-        let (key, value) = (format!("key {key}"), format!("value {key} by {}", http.address));
+        let value = format!("value {key} by {}", http.address);
+        let key = format!("key {key}");
         http.put(&item_path(TABLE, &key), None, value.as_bytes()).expect(200);
         acked.insert(key, value);
     }

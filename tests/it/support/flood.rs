@@ -16,8 +16,10 @@ pub(crate) struct Flood {
 impl Flood {
     /// Calls `round` once per `interval`. It returns a number of packets or responses, which the flood adds up.
     pub(crate) fn start(interval: Duration, mut round: impl FnMut() -> usize + Send + 'static) -> Self {
-        let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let (is_stopped, total) = (stop.clone(), count.clone());
+        let stop = Arc::new(AtomicBool::new(false));
+        let count = Arc::new(AtomicUsize::new(0));
+        let is_stopped = stop.clone();
+        let total = count.clone();
         let thread = std::thread::spawn(move || {
             while !is_stopped.load(Ordering::Relaxed) {
                 let started = Instant::now();

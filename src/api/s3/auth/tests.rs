@@ -196,7 +196,8 @@ async fn every_kind_of_signature_passes_every_check() {
     let (node, s3) = open();
     send(&s3, "PUT", "/photos", "").await;
     node.set_time(WallTime::from_millis(NOW * 1_000));
-    let (all, version4) = (&UPLOADS[..], &UPLOADS[..VERSION_4_UPLOADS]);
+    let all = &UPLOADS[..];
+    let version4 = &UPLOADS[..VERSION_4_UPLOADS];
     let faults: [(_, Fault, _); _] = [
         (all, |signer| signer.key_id = "revoked", "InvalidAccessKeyId"),
         (all, |signer| signer.secret = "other", "SignatureDoesNotMatch"),

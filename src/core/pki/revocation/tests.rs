@@ -42,7 +42,8 @@ impl CertDir {
 #[test]
 fn only_revoked_clients_and_nodes_are_rejected() {
     let fixture = CertDir::new();
-    let (n2, app) = (fixture.issue("n2", Role::Node(NodeId::new(2))), fixture.issue("app", Role::Client("app".into())));
+    let n2 = fixture.issue("n2", Role::Node(NodeId::new(2)));
+    let app = fixture.issue("app", Role::Client("app".into()));
     let other = fixture.issue("other", Role::Client("other".into()));
     fixture.revoke(&app);
     assert_eq!(fixture.revoke(&n2).count, 2);

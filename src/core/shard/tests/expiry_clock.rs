@@ -22,7 +22,8 @@ fn set_peer_clocks(cluster: &mut TestCluster, offsets_ms: &[i64]) {
 
 #[test]
 fn node_with_a_wrong_clock_leaves_expiry_times_to_other_owners() {
-    let (mut cluster, put) = (three_nodes(), expiring_put(1));
+    let mut cluster = three_nodes();
+    let put = expiring_put(1);
     set_peer_clocks(&mut cluster, &[HOUR_MS, HOUR_MS]);
     let expected = Expiry::after(TTL, cluster.now.wall_time).unwrap();
     cluster.put(0, &put).unwrap_put();
@@ -36,7 +37,8 @@ fn node_with_a_wrong_clock_leaves_expiry_times_to_other_owners() {
 
 #[test]
 fn node_whose_clock_differs_from_only_peer_does_not_evaluate_expiry() {
-    let (mut cluster, put) = (three_nodes(), expiring_put(1));
+    let mut cluster = three_nodes();
+    let put = expiring_put(1);
     cluster.crash(2);
     set_peer_clocks(&mut cluster, &[-HOUR_MS]);
     cluster.put(0, &put).unwrap_put();

@@ -221,7 +221,8 @@ fn large_exchange_defers_the_other_exchanges_of_its_partition() {
 #[test]
 fn endless_bulk_repair_delays_exchanges_for_a_bounded_time_and_verification_not_at_all() {
     for unverified in [false, true] {
-        let (mut cluster, key) = (three_synced_nodes(Durability::Os), address("k"));
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let key = address("k");
         put(&mut cluster, 0, &key, 1, "old");
         drop_merges_to(&mut cluster, 2);
         put(&mut cluster, 0, &key, 2, "new");

@@ -105,9 +105,11 @@ fn i15_unusable_checkpoint_or_log_causes_a_rebuild() {
         }),
     ];
     for (case, fault) in faults {
-        let (mut cluster, k) = (three_nodes_with_items(), address("k0"));
+        let mut cluster = three_nodes_with_items();
+        let k = address("k0");
         (100..103).for_each(|id| put(&mut cluster, id, &k));
-        let (before, partition) = (trees(&cluster, 1), locate(&cluster, &k).0);
+        let before = trees(&cluster, 1);
+        let partition = locate(&cluster, &k).0;
         cluster.crash(1);
         let rows = &mut cluster.nodes[1].disk.items;
         let sequence = checkpoint_sequence(rows, partition);

@@ -263,7 +263,8 @@ fn change_layout(cluster: &mut TestCluster, nodes: &[u16]) {
 fn apply_layout(cluster: &mut TestCluster, at: usize, layout: &Layout) {
     let view = Arc::new((*cluster.views[at]).clone().with_new_layout(layout.clone()));
     cluster.views[at] = view.clone();
-    let (now, node) = (cluster.now, &mut cluster.nodes[at]);
+    let now = cluster.now;
+    let node = &mut cluster.nodes[at];
     if let Some(shard) = &mut node.shard {
         shard.set_view(now, view, &mut node.disk);
         cluster.run_turn(at);
@@ -308,7 +309,9 @@ fn mark_removed(cluster: &mut TestCluster, nodes: &[u16], removal: &Removal) {
     let metadata = ClusterMetadata::new(registry, newest.layout.clone()).unwrap();
     for at in 0..cluster.nodes.len() {
         cluster.views[at] = Arc::new(cluster.views[at].with_metadata(&metadata));
-        let (now, view, node) = (cluster.now, cluster.views[at].clone(), &mut cluster.nodes[at]);
+        let now = cluster.now;
+        let view = cluster.views[at].clone();
+        let node = &mut cluster.nodes[at];
         if let Some(shard) = &mut node.shard {
             shard.set_view(now, view, &mut node.disk);
             cluster.run_turn(at);

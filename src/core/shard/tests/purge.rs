@@ -50,7 +50,8 @@ pub(super) fn is_resurrected(cluster: &mut TestCluster, address: &Address) -> bo
 
 /// Returns three nodes that all have a value, and a copy of the frame that took it to node 2.
 pub(super) fn with_value() -> (TestCluster, Address, Packet) {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Sync), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Sync);
+    let k = address("k");
     let late = write_and_capture(&mut cluster, &put_request(&k, 1, "old", &Bytes::new()));
     (cluster, k, late)
 }
@@ -225,7 +226,8 @@ fn unverified_owner_blocks_purging() {
 /// page of the index.
 #[test]
 fn purging_catches_up_after_an_outage_with_many_deletes() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     isolate(&mut cluster, 0);
     cluster.put(0, &put_request(&k, 1, "lost", &Bytes::new())).unwrap_failure();
     heal_network(&mut cluster);
@@ -262,7 +264,8 @@ fn unreadable_tombstone_does_not_block_repair_and_is_purged_later() {
 #[test]
 fn leftover_tombstone_does_not_delete_a_value_written_after_the_purge() {
     for (table, with_context) in [("t", false), ("t", true), ("latest", false), ("latest", true)] {
-        let (mut cluster, k) = (three_synced_nodes(Durability::Os), table_address(table, "k"));
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let k = table_address(table, "k");
         let token = cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put().token;
         let late = write_and_capture(&mut cluster, &delete_request(&k, 2, &token));
         let token = if with_context { cluster.get(0, &k, 2).unwrap_get().token } else { Bytes::new() };

@@ -58,7 +58,8 @@ fn paused_repeat_does_not_overwrite_a_later_write() {
 #[test]
 fn stranded_first_attempt_does_not_return_after_a_delete() {
     for bug in [None, Some(InjectedBug::OmitReceipts)] {
-        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let k = address("k");
         cluster.inject_bug(bug);
         let put = put_request(&k, 1, "v", &Bytes::new());
         isolate(&mut cluster, 2);
@@ -75,7 +76,8 @@ fn stranded_first_attempt_does_not_return_after_a_delete() {
 #[test]
 fn attempt_that_no_owner_has_seen_does_not_undo_a_delete() {
     for purges in [false, true] {
-        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let k = address("k");
         let (put, disk) = (put_request(&k, 1, "v", &Bytes::new()), cluster.nodes[2].disk.clone());
         cluster.send_put(2, &put);
         let late = std::mem::take(&mut cluster.network);
@@ -95,7 +97,8 @@ fn attempt_that_no_owner_has_seen_does_not_undo_a_delete() {
 fn late_retry_does_not_overwrite_a_newer_value() {
     for table in ["t", "latest"] {
         for bug in [None, Some(InjectedBug::OmitReceipts)] {
-            let (mut cluster, k) = (three_synced_nodes(Durability::Os), table_address(table, "k"));
+            let mut cluster = three_synced_nodes(Durability::Os);
+            let k = table_address(table, "k");
             cluster.inject_bug(bug);
             // The value is large, so the pre-read gets the receipt in a header.
             let newer = "v2".repeat(1_000);
@@ -113,7 +116,8 @@ fn late_retry_does_not_overwrite_a_newer_value() {
 /// The receipt's dot loses to the other attempt, which must not be dropped as a duplicate of a replaced write.
 #[test]
 fn lww_write_survives_when_its_first_attempt_has_the_higher_timestamp() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), table_address("latest", "k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = table_address("latest", "k");
     let fast_clock = WallTime::from_millis(cluster.now.wall_time.as_millis() + 1_000);
     let put = sloppy_put(&k, WriteId::generate(fast_clock, 1).as_u128(), "v", &Bytes::new());
     isolate(&mut cluster, 2);
@@ -128,7 +132,8 @@ fn lww_write_survives_when_its_first_attempt_has_the_higher_timestamp() {
 
 #[test]
 fn retried_patch_is_recognized_although_its_value_and_context_differ() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     let patch = |value, context: &Bytes| {
         let mut request = sloppy_put(&k, 1, value, context);
         request.mode = WriteMode::Patch;
@@ -143,7 +148,8 @@ fn retried_patch_is_recognized_although_its_value_and_context_differ() {
 
 #[test]
 fn receipt_rejects_the_reuse_of_its_id_until_it_is_purged() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     cluster.repeat(0, &overwrite_request(&k, 1, "v1")).unwrap_put();
     cluster.put(0, &overwrite_request(&k, 2, "v2")).unwrap_put();
     clear_recent_writes(&mut cluster);
@@ -157,7 +163,8 @@ fn receipt_rejects_the_reuse_of_its_id_until_it_is_purged() {
 #[test]
 fn recent_writes_log_recognizes_a_deleted_first_attempt_that_left_no_receipt() {
     for (at, bug) in [(0, None), (2, None), (2, Some(InjectedBug::OmitEarlierAttempts))] {
-        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let k = address("k");
         cluster.inject_bug(bug);
         let put = put_request(&k, 1, "v", &Bytes::new());
         isolate(&mut cluster, 2);
@@ -172,7 +179,8 @@ fn recent_writes_log_recognizes_a_deleted_first_attempt_that_left_no_receipt() {
 
 #[test]
 fn attempt_with_an_evicted_generated_id_fails_with_outcome_unknown() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     let generate = |cluster: &TestCluster, value| {
         overwrite_request(&k, WriteId::generate(cluster.now.wall_time, 7).as_u128(), value)
     };
@@ -191,7 +199,8 @@ fn attempt_with_an_evicted_generated_id_fails_with_outcome_unknown() {
 
 #[test]
 fn evicted_id_from_a_fast_clock_does_not_lock_out_other_clients() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     let ahead = WallTime::from_millis(cluster.now.wall_time.as_millis() + 240_000);
     cluster.repeat(0, &overwrite_request(&k, WriteId::generate(ahead, 7).as_u128(), "fast")).unwrap_put();
     for _ in 0..=RECEIPTS_MAX {

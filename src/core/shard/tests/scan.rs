@@ -129,7 +129,8 @@ fn i20_record_has_no_hash_until_it_is_fsynced() {
 
 #[test]
 fn i20_corruption_does_not_make_an_item_look_deleted() {
-    let (mut cluster, item) = (three_nodes(), address("k"));
+    let mut cluster = three_nodes();
+    let item = address("k");
     cluster.put(0, &put_request(&item, 1, "v", &Bytes::new())).unwrap_put();
     let record = cluster.stored_item(0, &item).to_record();
     for bit in 0..record.len() * 8 {

@@ -17,7 +17,8 @@ fn scrub(cluster: &mut TestCluster, at: usize) {
 #[test]
 fn i14_scrub_restores_a_lost_record_or_index_row() {
     for lost in [0..1, 1..2, 0..2] {
-        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let k = address("k");
         put(&mut cluster, 0, &k, 1, "v");
         let rows = [locate(&cluster, &k), locate_row(&cluster, &k)];
         for row in &rows[lost.clone()] {
@@ -35,7 +36,8 @@ fn i14_scrub_restores_a_lost_record_or_index_row() {
 /// n2 lists an item that it cannot supply. Its exchange with n3, which lacks the item, must not count as a repair.
 #[test]
 fn i14_exchange_detects_an_index_row_without_a_record() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     drop_merges_to(&mut cluster, 2);
     put(&mut cluster, 0, &k, 1, "v");
     cluster.crash(0);
@@ -51,7 +53,8 @@ fn i14_exchange_detects_an_index_row_without_a_record() {
 
 #[test]
 fn i14_exchange_fetches_a_record_whose_index_row_is_lost() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
     drop_merges_to(&mut cluster, 2);
     put(&mut cluster, 0, &k, 2, "w");
@@ -66,7 +69,8 @@ fn i14_exchange_fetches_a_record_whose_index_row_is_lost() {
 
 #[test]
 fn i4_read_errors_under_a_readable_index_prevent_verification() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
     cluster.crash(2);
     put(&mut cluster, 0, &k, 2, "w");
@@ -82,7 +86,8 @@ fn i4_read_errors_under_a_readable_index_prevent_verification() {
 
 #[test]
 fn scrub_keeps_the_index_row_of_a_concurrent_write() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
     let row = locate_row(&cluster, &k);
     cluster.nodes[1].disk.items.remove(&row).unwrap();

@@ -177,7 +177,8 @@ fn values_keep_their_bytes_until_other_members_confirm_the_clock() {
 /// Otherwise one absent member would fill every disk, and a full disk would block the horizon forever.
 #[test]
 fn expired_bytes_are_dropped_while_the_horizon_is_stuck_and_disks_are_full() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     cluster.put(0, &put_with_ttl(&cluster, &k, 1, &"v".repeat(5_000), MINUTE)).unwrap_put();
     cluster.crash(2);
     cluster.shard_mut(0).set_disk_level(DiskLevel::Emergency, DiskSpace::default());
@@ -193,7 +194,9 @@ fn expired_bytes_are_dropped_while_the_horizon_is_stuck_and_disks_are_full() {
 /// The cut never falls, so the horizon stays ahead of the corrected clocks and of the value's expiry time.
 #[test]
 fn horizon_in_the_future_purges_tombstones_but_no_live_value() {
-    let (mut cluster, live, deleted) = (three_synced_nodes(Durability::Os), address("live"), address("deleted"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let live = address("live");
+    let deleted = address("deleted");
     cluster.put(0, &put_with_ttl(&cluster, &live, 1, "v", 60 * MINUTE)).unwrap_put();
     shift_clocks(&mut cluster, 5_000_000);
     assert!(cluster.next_epoch());

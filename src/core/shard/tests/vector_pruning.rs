@@ -127,7 +127,8 @@ fn i13_nothing_is_pruned_while_an_owner_is_down() {
 /// The key is written in every epoch, so it is never idle for as long as the horizon lags.
 #[test]
 fn vector_of_a_busy_key_stays_bounded_across_restarts() {
-    let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
     let mut token = Bytes::new();
     for round in 0..3 {
         for step in 0..30 {
@@ -147,7 +148,8 @@ fn vector_of_a_busy_key_stays_bounded_across_restarts() {
 #[test]
 fn delete_of_old_values_survives_pruning_on_a_coordinator_that_lacks_them() {
     for bug in [None, Some(InjectedBug::KeepContextStamps)] {
-        let (mut cluster, k) = (three_synced_nodes(Durability::Os), address("k"));
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let k = address("k");
         for id in 0..=VECTOR_ENTRIES_KEPT {
             cluster.restart(0);
             put(&mut cluster, 0, &k, id as u128, "old");
