@@ -1,7 +1,7 @@
 //! An isolated cluster of Quorate server processes on this machine.
 //!
 //! ```text
-//!   DIR/quorate-bench-1f2e../     mode 0700, created at startup and removed on drop
+//!   DIR/quorate-bench-Xk3f../     mode 0700, created at startup and removed on drop
 //!     ca n1 n2 n3 client admin    certificates and keys
 //!     n1.toml  n1/  n1.log        configuration, data directory and log of each node
 //!     client.toml                 client profile for worker processes
@@ -16,8 +16,9 @@
 //! receives SIGKILL, the servers keep running; they can be found by `quorate-bench-` in their command lines.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, Permissions};
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -37,6 +38,7 @@ use quorate_protocol::wire::ClusterSpec;
 pub use server::NodeAction;
 pub(crate) use server::NodeState;
 use server::ServerProcess;
+use tempfile::TempDir;
 
 use crate::observer::MonitoredProcess;
 use crate::store::{AccessKey, Api, Authentication, Endpoints};
@@ -110,7 +112,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct LocalCluster {
     servers: Vec<ServerProcess>,
-    dir: ScratchDir,
+    dir: TempDir,
     addresses: Vec<SocketAddr>,
     client: Credentials,
     admin: Credentials,
@@ -143,7 +145,7 @@ impl LocalCluster {
     /// Returns the path of the client profile with which other processes can connect to this cluster.
     #[must_use]
     pub fn profile(&self) -> PathBuf {
-        self.dir.0.join(PROFILE_FILE)
+        self.dir.path().join(PROFILE_FILE)
     }
 
     /// Returns the control address of the node with this index.
@@ -155,7 +157,7 @@ impl LocalCluster {
     /// Returns the data directory of the node with this name.
     #[must_use]
     pub fn data_dir(&self, node: &str) -> PathBuf {
-        self.dir.0.join(node)
+        self.dir.path().join(node)
     }
 
     /// Creates an access key and installs it on every node.
@@ -246,25 +248,27 @@ impl LocalCluster {
                 std::env::current_exe().map_err(|source| LocalClusterError::file("the current executable", source))?
             }
         };
-        let dir = ScratchDir::create(options.dir.as_deref())?;
+        let dir = create_private_dir(options.dir.as_deref())?;
         let now = CertTime::now();
-        let ca = Authority::create(&dir.0, random_cluster()?, AUTHORITY_LIFETIME, now)?;
+        let ca = Authority::create(dir.path(), random_cluster()?, AUTHORITY_LIFETIME, now)?;
         let mut servers = Vec::new();
         let mut addresses = Vec::new();
         for number in 0..options.nodes + options.spare_nodes {
             let name = format!("n{}", number + 1);
             let role = Role::Node(random_node()?);
-            ca.issue(&name, role, LEAF_LIFETIME, now)?.write(&dir.0, &name)?;
+            ca.issue(&name, role, LEAF_LIFETIME, now)?.write(dir.path(), &name)?;
             let control = ports.control(number.into());
             let http = ports.http(number.into());
-            dir.write(&format!("{name}.toml"), &render_config(options, &name, control, http))?;
-            servers.push(ServerProcess::new(&name, &program, &dir.0));
+            let path = dir.path().join(format!("{name}.toml"));
+            files::replace(&path, render_config(options, &name, control, http).as_bytes(), FileAccess::Private)
+                .map_err(|source| LocalClusterError::file(&path, source))?;
+            servers.push(ServerProcess::new(&name, &program, dir.path()));
             addresses.push(control);
         }
         addresses.truncate(options.nodes.into());
-        let client = issue_credentials(&ca, &dir, "client", Role::Client((&principal()).into()))?;
-        let admin = issue_credentials(&ca, &dir, "admin", Role::Admin("bench".into()))?;
-        profile(&dir, &addresses).write(&dir.0.join(PROFILE_FILE))?;
+        let client = issue_credentials(&ca, dir.path(), "client", Role::Client((&principal()).into()))?;
+        let admin = issue_credentials(&ca, dir.path(), "admin", Role::Admin("bench".into()))?;
+        profile(dir.path(), &addresses).write(&dir.path().join(PROFILE_FILE))?;
         let http_token = generate_token()?.expose().to_owned();
         Ok(Self { servers, dir, addresses, client, admin, http_token, ports })
     }
@@ -286,8 +290,8 @@ impl LocalCluster {
             members.push(Member { id, name, zone: String::new(), weight: DEFAULT_WEIGHT, address });
         }
         let roster = Roster::new(members)?;
-        let parameters =
-            RingParameters { partitions: options.partitions, replicas: options.replicas, hash_seed: random_u64()? };
+        let hash_seed = getrandom::u64().map_err(LocalClusterError::Entropy)?;
+        let parameters = RingParameters { partitions: options.partitions, replicas: options.replicas, hash_seed };
         let mut key = [0; 16];
         getrandom::fill(&mut key).map_err(LocalClusterError::Entropy)?;
         let spec = ClusterSpec::initial(self.admin.cluster(), roster, parameters, key)?;
@@ -400,21 +404,16 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
 }
 
 /// Issues a certificate for `role` and writes it with its key to `dir`, where other processes can load them.
-fn issue_credentials(
-    ca: &Authority,
-    dir: &ScratchDir,
-    name: &str,
-    role: Role,
-) -> Result<Credentials, LocalClusterError> {
+fn issue_credentials(ca: &Authority, dir: &Path, name: &str, role: Role) -> Result<Credentials, LocalClusterError> {
     let leaf = ca.issue(name, role, LEAF_LIFETIME, CertTime::now())?;
-    leaf.write(&dir.0, name)?;
+    leaf.write(dir, name)?;
     Ok(Credentials::from_leaf(ca, &leaf, CertTime::now())?)
 }
 
-fn profile(dir: &ScratchDir, addresses: &[SocketAddr]) -> Profile {
+fn profile(dir: &Path, addresses: &[SocketAddr]) -> Profile {
     Profile {
         nodes: addresses.iter().copied().map(Into::into).collect(),
-        tls: CredentialFiles::named(&dir.0, "client"),
+        tls: CredentialFiles::named(dir, "client"),
         read_quorum: None,
         write_quorum: None,
         timeout: quorate_client::REQUEST_TIMEOUT,
@@ -426,40 +425,14 @@ fn monitored_process(server: &ServerProcess) -> Option<MonitoredProcess> {
     server.pid().map(|pid| MonitoredProcess { name: server.name.clone(), pid, is_server: true })
 }
 
-fn random_u64() -> Result<u64, LocalClusterError> {
-    getrandom::u64().map_err(LocalClusterError::Entropy)
-}
-
-/// A new, private temporary directory that is removed on drop.
-#[derive(Debug)]
-struct ScratchDir(PathBuf);
-
-impl ScratchDir {
-    /// Creates a temporary directory with a random name in `parent`, creating `parent` too if needed.
-    fn create(parent: Option<&Path>) -> Result<Self, LocalClusterError> {
-        let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
-        files::create_directories(&parent, FileAccess::Private)
-            .map_err(|source| LocalClusterError::file(&parent, source))?;
-        let parent = fs::canonicalize(&parent).map_err(|source| LocalClusterError::file(&parent, source))?;
-        let path = parent.join(format!("quorate-bench-{:016x}", random_u64()?));
-        files::create_directories(&path, FileAccess::Private)
-            .map_err(|source| LocalClusterError::file(&path, source))?;
-        Ok(Self(path))
-    }
-
-    fn write(&self, name: &str, text: &str) -> Result<(), LocalClusterError> {
-        let path = self.0.join(name);
-        files::replace(&path, text.as_bytes(), FileAccess::Private)
-            .map_err(|source| LocalClusterError::file(&path, source))
-    }
-}
-
-impl Drop for ScratchDir {
-    fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0) {
-            tracing::warn!(path = %self.0.display(), %error, "failed to remove a temporary directory");
-        }
-    }
+/// Creates a temporary directory that only this user can access, and its `parent` if needed.
+fn create_private_dir(parent: Option<&Path>) -> Result<TempDir, LocalClusterError> {
+    let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
+    let failed = |source| LocalClusterError::file(&parent, source);
+    files::create_directories(&parent, FileAccess::Private).map_err(failed)?;
+    let mut builder = tempfile::Builder::new();
+    builder.prefix("quorate-bench-").permissions(Permissions::from_mode(0o700));
+    builder.tempdir_in(fs::canonicalize(&parent).map_err(failed)?).map_err(failed)
 }
 
 #[cfg(test)]
@@ -484,13 +457,8 @@ mod tests {
     }
 
     #[test]
-    fn scratch_dir_is_private_and_removed_on_drop() {
-        use std::os::unix::fs::PermissionsExt as _;
-        let dir = ScratchDir::create(None).unwrap();
-        let path = dir.0.clone();
-        dir.write("a", "text").unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
-        drop(dir);
-        assert!(!path.exists());
+    fn temporary_directory_is_private() {
+        let dir = create_private_dir(None).unwrap();
+        assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o777, 0o700);
     }
 }

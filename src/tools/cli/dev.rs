@@ -1,6 +1,8 @@
 //! `quorate dev`: runs a development cluster in a single process.
 
+use std::fs::Permissions;
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -12,6 +14,7 @@ use quorate_protocol::access::{AccessKey, AccessSecret};
 use quorate_protocol::settings::Setting;
 use quorate_server::node::dev;
 use quorate_server::node::dev::{DevBucket, DevCluster, DevOptions, NODES_MAX};
+use tempfile::TempDir;
 
 use super::access::read_secret;
 use super::build_info::{self, BUILD, USE_RELEASE_BUILD};
@@ -141,8 +144,8 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<CommandOutcome> {
     super::log::init(None, &args.log, LogFormat::Text);
     quorate_storage::set_private_umask();
     let keys = read_keys(&args)?;
-    let temporary = args.ephemeral.then(EphemeralDir::new).transpose()?;
-    let dir = temporary.as_ref().map_or(args.dir, |temporary| temporary.0.clone());
+    let temporary = args.ephemeral.then(create_private_dir).transpose()?;
+    let dir = temporary.as_ref().map_or(args.dir, |temporary| temporary.path().to_owned());
     let DevArgs { nodes, listen, hosts, base_port, shards, durability, purge_after, buckets, .. } = args;
     let options = DevOptions {
         dir: dir.clone(),
@@ -167,6 +170,9 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<CommandOutcome> {
     let ephemeral = temporary.is_some();
     dev::run(&options, |cluster| print_queued(&banner(cluster, &options, ephemeral)))?;
     print_queued("stopped; all acknowledged writes are on disk\n");
+    if let Some(Err(error)) = temporary.map(TempDir::close) {
+        tracing::warn!(%error, "failed to remove the temporary directory");
+    }
     Ok(CommandOutcome::Success)
 }
 
@@ -208,26 +214,10 @@ fn add(dir: &Path) -> anyhow::Result<CommandOutcome> {
     cluster::change_unconfirmed(&DesiredChange::add_node(name, address), &connector)
 }
 
-/// A temporary directory that is removed on drop.
-struct EphemeralDir(PathBuf);
-
-impl EphemeralDir {
-    fn new() -> anyhow::Result<Self> {
-        let mut name = [0; 8];
-        getrandom::fill(&mut name)
-            .map_err(|error| anyhow::anyhow!("failed to generate a random directory name: {error}"))?;
-        let path = std::env::temp_dir().join(format!("quorate-dev-{:016x}", u64::from_be_bytes(name)));
-        files::create_directories(&path, FileAccess::Private)?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for EphemeralDir {
-    fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(path = %self.0.display(), %error, "failed to remove the temporary directory");
-        }
-    }
+/// Creates a temporary directory that only this user can access.
+fn create_private_dir() -> std::io::Result<TempDir> {
+    files::create_directories(&std::env::temp_dir(), FileAccess::Private)?;
+    tempfile::Builder::new().prefix("quorate-dev-").permissions(Permissions::from_mode(0o700)).tempdir()
 }
 
 /// Returns the startup text. Together with the lines before it, it fits a terminal of 24 lines.
