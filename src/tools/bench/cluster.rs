@@ -15,7 +15,6 @@
 //! There is no network latency or packet loss, and the servers share the CPUs with their clients. If the harness itself
 //! receives SIGKILL, the servers keep running; they can be found by `quorate-bench-` in their command lines.
 
-use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
@@ -32,7 +31,6 @@ use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
 use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
 use quorate_protocol::access::{AccessPolicy, Principal};
 use quorate_protocol::ring::{DEFAULT_WEIGHT, Member, RingParameters, Roster};
-use quorate_protocol::settings::{ClusterSettings, Consequence, Setting, SettingsChange};
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::ClusterSpec;
 pub use server::NodeAction;
@@ -57,26 +55,16 @@ pub struct LocalClusterOptions {
     pub server: Option<PathBuf>,
     /// Durability mode of the nodes: `sync`, `interval` or `os`.
     pub durability: String,
-    /// Number of nodes, each in its own process.
-    pub nodes: u16,
+    /// Number of nodes, each in its own process and with a replica of every item. The quorums are majorities.
+    pub nodes: u8,
     /// Number of further nodes that run, but are not members of the cluster.
-    pub spare_nodes: u16,
-    /// Number of shards per node.
-    pub shards: u16,
-    /// Number of partitions in the cluster.
-    pub partitions: u32,
-    /// Replication factor (N).
-    pub replicas: u8,
-    /// Number of replies that a read needs (R).
-    pub read_quorum: u8,
-    /// Number of acknowledgments that a write needs (W).
-    pub write_quorum: u8,
+    pub spare_nodes: u8,
     /// Whether each node serves the S3 API, on the TCP port with the same number as its UDP control port.
     pub s3: bool,
     /// Whether each node serves the DynamoDB API, on the TCP port after that one.
     pub dynamodb: bool,
-    /// Additional settings for the `[storage]` section of each node's configuration, as names and string values.
-    pub storage: Vec<(&'static str, &'static str)>,
+    /// The `storage.memory` setting of each node. Without it, the nodes get caches of a fixed size.
+    pub memory: Option<&'static str>,
 }
 
 impl Default for LocalClusterOptions {
@@ -87,18 +75,15 @@ impl Default for LocalClusterOptions {
             durability: "sync".to_owned(),
             nodes: 3,
             spare_nodes: 0,
-            shards: 1,
-            partitions: 64,
-            replicas: 3,
-            read_quorum: 2,
-            write_quorum: 2,
             s3: false,
             dynamodb: false,
-            storage: Vec::new(),
+            memory: None,
         }
     }
 }
 
+/// Number of partitions in the cluster.
+const PARTITIONS: u32 = 64;
 /// Time allowed for the nodes to start and connect to each other: ten times what they need on two busy cores.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(40);
 /// Delay between attempts to reach a server that is starting.
@@ -129,7 +114,6 @@ impl LocalCluster {
             server.apply(NodeAction::Restart)?;
         }
         cluster.create(options).await?;
-        cluster.set_quorums(options).await?;
         let token = AccessPolicy::new_token(principal(), hash_token(&cluster.http_token), wall_clock_now(), None);
         cluster.change_access(&token.join(AccessPolicy::full_access(&principal()))).await?;
         cluster.wait_until_serving(options).await?;
@@ -186,29 +170,12 @@ impl LocalCluster {
         Ok(Some(Endpoints { urls, ca: None, authentication }))
     }
 
-    /// Stores the default quorums on every node.
-    async fn set_quorums(&self, options: &LocalClusterOptions) -> Result<(), LocalClusterError> {
-        let quorums =
-            [(Setting::ReadQuorum, options.read_quorum.into()), (Setting::WriteQuorum, options.write_quorum.into())];
-        let settings = ClusterSettings::default().change(&quorums.into(), wall_clock_now());
-        let settings = settings.map_err(|error| LocalClusterError::Options(format!("a quorum {error}")))?;
-        let change = SettingsChange { settings, allowed: vec![Consequence::StaleReads] };
-        self.on_every_node(async |control| control.change_settings(&change).await).await
-    }
-
     /// Applies a change of the access policy on every node.
     async fn change_access(&self, change: &AccessPolicy) -> Result<(), LocalClusterError> {
-        self.on_every_node(async |control| control.change_access(change).await).await
-    }
-
-    async fn on_every_node<T>(
-        &self,
-        request: impl AsyncFn(&AdminClient) -> Result<T, ClientError>,
-    ) -> Result<(), LocalClusterError> {
         for address in &self.addresses {
             let control = AdminClient::connect(&self.admin, *address, STARTUP_TIMEOUT).await;
             let control = control.map_err(|error| self.not_serving(&error))?;
-            request(&control).await.map_err(|error| self.not_serving(&error))?;
+            control.change_access(change).await.map_err(|error| self.not_serving(&error))?;
         }
         Ok(())
     }
@@ -241,7 +208,6 @@ impl LocalCluster {
 
     /// Writes certificates and configuration files, without starting any process.
     fn prepare(ports: PortBlock, options: &LocalClusterOptions) -> Result<Self, LocalClusterError> {
-        check_options(options)?;
         let program = match &options.server {
             Some(path) => path.clone(),
             None => {
@@ -283,7 +249,7 @@ impl LocalCluster {
         let mut members = Vec::new();
         for (server, control) in self.servers.iter().zip(&controls) {
             let id = control.node().ok_or_else(|| {
-                LocalClusterError::Options(format!("server {} did not report a node ID", server.name))
+                LocalClusterError::Internal(format!("server {} did not report a node ID", server.name))
             })?;
             let name = server.name.clone();
             let address = control.address().clone();
@@ -291,7 +257,7 @@ impl LocalCluster {
         }
         let roster = Roster::new(members)?;
         let hash_seed = getrandom::u64().map_err(LocalClusterError::Entropy)?;
-        let parameters = RingParameters { partitions: options.partitions, replicas: options.replicas, hash_seed };
+        let parameters = RingParameters { partitions: PARTITIONS, replicas: options.nodes, hash_seed };
         let mut key = [0; 16];
         getrandom::fill(&mut key).map_err(LocalClusterError::Entropy)?;
         let spec = ClusterSpec::initial(self.admin.cluster(), roster, parameters, key)?;
@@ -332,7 +298,7 @@ impl LocalCluster {
         let client = connected.map_err(|error| self.not_serving(&error))?;
         loop {
             self.check_alive()?;
-            match client.put(probe.clone(), "first").w(options.replicas).send().await {
+            match client.put(probe.clone(), "first").w(options.nodes).send().await {
                 Ok(_) => break,
                 Err(error) if started_at.elapsed() > STARTUP_TIMEOUT => return Err(self.not_serving(&error)),
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
@@ -356,47 +322,25 @@ fn principal() -> Principal {
     "bench".parse().expect("the name is valid")
 }
 
-fn check_options(options: &LocalClusterOptions) -> Result<(), LocalClusterError> {
-    let LocalClusterOptions { nodes, replicas, read_quorum, write_quorum, .. } = options;
-    if !(1..=ports::NODES_MAX).contains(nodes) {
-        return Err(LocalClusterError::Options(format!(
-            "a local cluster must have 1 to {} nodes, not {nodes}",
-            ports::NODES_MAX
-        )));
-    }
-    for (label, count, max) in [
-        ("replication factor (N)", replicas, u64::from(*nodes)),
-        ("read quorum (R)", read_quorum, u64::from(*replicas)),
-        ("write quorum (W)", write_quorum, u64::from(*replicas)),
-    ] {
-        if !(1..=max).contains(&u64::from(*count)) {
-            return Err(LocalClusterError::Options(format!("invalid {label}: {count} is not between 1 and {max}")));
-        }
-    }
-    Ok(())
-}
-
 const fn dynamodb_address(control: SocketAddr) -> SocketAddr {
     SocketAddr::new(control.ip(), control.port() + 1)
 }
 
 fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr, http: SocketAddr) -> String {
-    let LocalClusterOptions { durability, shards, .. } = options;
+    let LocalClusterOptions { durability, .. } = options;
     let s3 = if options.s3 { format!("[s3]\nlisten = \"{control}\"\ntls = \"off\"\n") } else { String::new() };
     let dynamodb = match options.dynamodb {
         true => format!("[dynamodb]\nlisten = \"{}\"\ntls = \"off\"\n", dynamodb_address(control)),
         false => String::new(),
     };
-    // The cache sizes are fixed, so that results do not depend on the memory of the machine.
-    let caches = [("block_cache", "256 MiB"), ("item_cache", "64 MiB"), ("write_buffers", "256 MiB")];
-    let caches = if options.storage.iter().any(|(name, _)| *name == "memory") { &[][..] } else { &caches };
-    let storage: BTreeMap<_, _> = caches.iter().chain(&options.storage).copied().collect();
-    let storage: Vec<_> = storage.iter().map(|(name, value)| format!("{name} = \"{value}\"\n")).collect();
-    let storage = storage.concat();
+    let storage = match options.memory {
+        Some(memory) => format!("memory = \"{memory}\"\n"),
+        // The cache sizes are fixed, so that results do not depend on the memory of the machine.
+        None => "block_cache = \"256 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"256 MiB\"\n".to_owned(),
+    };
     format!(
         "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\nadvertise = \"{control}\"\n\
-         shards = {shards}\n\
-         durability = \"{durability}\"\n\
+         shards = 1\ndurability = \"{durability}\"\n\
          [tls]\ncertificate = \"{name}.crt\"\nkey = \"{name}.key\"\nca = \"{CERTIFICATE_FILE}\"\n\
          [http]\nlisten = \"{http}\"\n[storage]\ndisk_reserve = \"64 MiB\"\n{storage}\
          [log]\nlevel = \"error\"\n{s3}{dynamodb}"
@@ -438,23 +382,6 @@ fn create_private_dir(parent: Option<&Path>) -> Result<TempDir, LocalClusterErro
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn out_of_range_options_report_the_valid_range() {
-        let rejected = |change: fn(&mut LocalClusterOptions)| {
-            let mut options = LocalClusterOptions::default();
-            change(&mut options);
-            check_options(&options).map_err(|error| error.to_string())
-        };
-        assert_eq!(rejected(|_| ()), Ok(()));
-        assert_eq!(rejected(|options| options.nodes = 9).unwrap_err(), "a local cluster must have 1 to 7 nodes, not 9");
-        assert_eq!(
-            rejected(|options| options.replicas = 4).unwrap_err(),
-            "invalid replication factor (N): 4 is not between 1 and 3"
-        );
-        let error = rejected(|options| options.write_quorum = 0).unwrap_err();
-        assert_eq!(error, "invalid write quorum (W): 0 is not between 1 and 3");
-    }
 
     #[test]
     fn temporary_directory_is_private() {

@@ -137,7 +137,7 @@ impl FaultInjector {
 
     /// Cancels the remaining faults, and returns the cluster and the faults that were injected.
     pub fn finish(mut self) -> ScriptResult {
-        self.join().unwrap_or_else(|| Err(LocalClusterError::Options("the fault injector thread panicked".to_owned())))
+        self.join().unwrap_or_else(|| Err(LocalClusterError::Internal("the fault injector thread panicked".to_owned())))
     }
 
     /// Stops the thread. Returns `None` if it has panicked or was joined before.

@@ -75,15 +75,7 @@ struct LoadedNode<'a> {
 
 impl<'a> LoadedNode<'a> {
     async fn start(options: &'a Options, value_bytes: usize) -> Result<Self> {
-        let nodes = LocalClusterOptions {
-            nodes: 1,
-            spare_nodes: 1,
-            replicas: 1,
-            read_quorum: 1,
-            write_quorum: 1,
-            storage: vec![("memory", "2 GiB")],
-            ..default_nodes(options)
-        };
+        let nodes = LocalClusterOptions { nodes: 1, spare_nodes: 1, memory: Some("2 GiB"), ..default_nodes(options) };
         let cluster = Cluster::start(&nodes).await?;
         let dir = cluster.nodes.data_dir("n1");
         thread::spawn(move || {

@@ -13,9 +13,9 @@ use quorate_protocol::types::AddressError;
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum LocalClusterError {
-    /// The cluster options are out of range.
+    /// A server or a thread has misbehaved, which indicates a bug.
     #[error("{0}")]
-    Options(String),
+    Internal(String),
     /// No block of consecutive ports is free.
     #[error(
         "cannot find 100 consecutive free ports between 20000 and 32000 on 127.0.0.1; stop the processes that use \

@@ -18,7 +18,7 @@ const HTTP_OFFSET: u16 = 80;
 /// Distance between the control ports of consecutive nodes, which leaves ports for nine shards each.
 const NODE_STRIDE: u16 = 10;
 /// Maximum number of nodes that fit in the port range reserved for one local cluster.
-pub(super) const NODES_MAX: u16 = 7;
+const NODES_MAX: u16 = 7;
 const _: () = assert!(NODES_MAX * NODE_STRIDE < HTTP_OFFSET);
 const _: () = assert!(HTTP_OFFSET + NODES_MAX < BLOCK_SIZE);
 
