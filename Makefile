@@ -319,7 +319,7 @@ bench-sites: deps-sites $(BUILD_SERVER)
 SCALE := cargo bench $(LOCKED) --package quorate --bench scale --
 
 bench-large: deps deps-plots
-	@$(SCALE) many-bytes many-items $(ARGS) 2>&1 | /usr/bin/python3 -B tests/bench/growth.py src/docs/images/growth.png
+	@$(SCALE) many-bytes many-items $(ARGS) | /usr/bin/python3 -B tests/bench/growth.py src/docs/images/growth.png
 
 bench-etcd: deps deps-etcd
 	@exec $(SCALE) etcd $(ARGS)

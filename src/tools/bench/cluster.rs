@@ -138,12 +138,6 @@ impl LocalCluster {
         self.ports.control(node)
     }
 
-    /// Returns the data directory of the node with this name.
-    #[must_use]
-    pub fn data_dir(&self, node: &str) -> PathBuf {
-        self.dir.path().join(node)
-    }
-
     /// Creates an access key and installs it on every node.
     async fn create_access_key(&self) -> Result<AccessKey, LocalClusterError> {
         let (id, secret) = generate_access_key()?;

@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use quorate_client::{ClientError, Context, Versions};
+use quorate_protocol::types::Address;
 
-use crate::cluster::{Cluster, Servers, Usage, default_nodes};
-use crate::etcd::{EtcdClient, EtcdCluster, EtcdItem, MEMBERS};
-use crate::load::{Keys, Round, closed_loop, for_each, get, scatter, value};
-use crate::{Options, ROUNDS, median, report};
+use crate::cluster::{Cluster, Servers, default_nodes};
+use crate::etcd::{EtcdCluster, EtcdItem, MEMBERS};
+use crate::load::{Round, closed_loop, for_each, get, scatter, value};
+use crate::{Options, ROUNDS, median};
 
-const LINEARIZABLE: Keys = Keys::Distinct("items.cas");
 const KEY_COUNT: u64 = 20_000;
 const VALUE_BYTES: usize = 128;
 const IN_FLIGHT: usize = 64;
@@ -21,6 +21,10 @@ const COUNTER_CLIENTS: usize = 16;
 /// The item that holds the counter, as a decimal number.
 const COUNTER: u64 = u64::MAX;
 const ROUND_SECONDS: u64 = 2;
+
+fn address(item: u64) -> Address {
+    Address::new("items.cas".into(), format!("{item:012}").into(), Bytes::new()).expect("the key is short")
+}
 
 /// A store of numbered items.
 trait Store: Servers {
@@ -63,20 +67,20 @@ impl Store for Cluster {
     type Token = Context;
 
     async fn read(&self, item: u64) -> Result<()> {
-        get(&self.client, LINEARIZABLE.address(item)).await
+        get(&self.client, address(item)).await
     }
 
     async fn write(&self, item: u64, token: Context, value: Bytes) -> Result<Context> {
-        Ok(self.client.put(LINEARIZABLE.address(item), value).context(&token).send().await?.context)
+        Ok(self.client.put(address(item), value).context(&token).send().await?.context)
     }
 
     async fn read_counter(&self) -> Result<Counter<Context>> {
-        Counter::from_versions(&self.client.get(LINEARIZABLE.address(COUNTER)).send().await?)
+        Counter::from_versions(&self.client.get(address(COUNTER)).send().await?)
     }
 
     async fn try_increment(&self, _: u64, known: &mut Counter<Context>) -> Result<bool> {
         let count = known.count + 1;
-        let put = self.client.put(LINEARIZABLE.address(COUNTER), count.to_string());
+        let put = self.client.put(address(COUNTER), count.to_string());
         let result = put.context(&known.token).send().await;
         let is_applied = result.is_ok();
         *known = match result {
@@ -87,47 +91,28 @@ impl Store for Cluster {
     }
 }
 
-/// An etcd cluster, and the number of members over which requests are spread. With 1, all go to the leader.
-struct Etcd {
-    cluster: EtcdCluster,
-    spread: Cell<usize>,
-}
-
-impl Etcd {
-    fn client(&self, number: u64) -> Result<&EtcdClient> {
-        Ok(&self.cluster.clients[usize::try_from(number)? % self.spread.get()])
-    }
-}
-
-impl Servers for Etcd {
-    fn usage(&self) -> Result<Usage> {
-        self.cluster.usage()
-    }
-}
-
-impl Store for Etcd {
+impl Store for EtcdCluster {
     type Token = u64;
 
     async fn read(&self, item: u64) -> Result<()> {
-        let found = self.client(item)?.get(LINEARIZABLE.address(item).key()).await?;
+        let found = self.client(item)?.get(address(item).key()).await?;
         ensure!(found.value.len() == VALUE_BYTES, "a stored item was not found");
         Ok(())
     }
 
     async fn write(&self, item: u64, token: u64, value: Bytes) -> Result<u64> {
-        self.client(item)?.compare_and_set(LINEARIZABLE.address(item).key(), token, &value).await
+        self.client(item)?.compare_and_set(address(item).key(), token, &value).await
     }
 
     async fn read_counter(&self) -> Result<Counter<u64>> {
-        let found = self.client(0)?.get(LINEARIZABLE.address(COUNTER).key()).await?;
+        let found = self.client(0)?.get(address(COUNTER).key()).await?;
         Counter::parse(&found.value, found.revision)
     }
 
     async fn try_increment(&self, client: u64, known: &mut Counter<u64>) -> Result<bool> {
         let next = (known.count + 1).to_string().into_bytes();
         let mut item = EtcdItem { value: Vec::new(), revision: known.token };
-        let address = LINEARIZABLE.address(COUNTER);
-        let is_applied = self.client(client)?.compare_exchange(address.key(), &mut item, next).await?;
+        let is_applied = self.client(client)?.compare_exchange(address(COUNTER).key(), &mut item, next).await?;
         *known = Counter::parse(&item.value, item.revision)?;
         Ok(is_applied)
     }
@@ -185,16 +170,16 @@ impl<S: Store> Workload<S> {
         ensure!(found == expected, "the counter is {found} instead of {expected}");
         let attempts = round.operations / added.get() as f64;
         round.per_second /= attempts;
-        round.per_operation.cpu_us *= attempts;
+        round.cpu_us *= attempts;
         Ok(round)
     }
 }
 
 pub(crate) async fn versus_etcd(options: &Options) -> Result<()> {
     let ours = Workload::load(options, Cluster::start(&default_nodes(options)).await?).await?;
-    let etcd = Etcd { cluster: EtcdCluster::start(&options.dir).await?, spread: Cell::new(1) };
-    let theirs = Workload::load(options, etcd).await?;
+    let theirs = Workload::load(options, EtcdCluster::start(&options.dir).await?).await?;
     let etcd = &theirs.store;
+    println!("| Request | Quorate | Leader of etcd {} | All members of etcd |\n|---|---:|---:|---:|", etcd.version);
     compare("Linearizable reads", etcd, async || ours.reads().await, async || theirs.reads().await).await?;
     let figure = "Compare-and-set on distinct keys";
     compare(figure, etcd, async || ours.writes().await, async || theirs.writes().await).await?;
@@ -202,10 +187,10 @@ pub(crate) async fn versus_etcd(options: &Options) -> Result<()> {
     compare(&figure, etcd, async || ours.increments().await, async || theirs.increments().await).await
 }
 
-/// Alternates between Quorate, etcd's leader and all etcd members, and compares Quorate with the faster of the two.
+/// Alternates between Quorate, etcd's leader and all etcd members, and prints the medians of each.
 async fn compare(
     figure: &str,
-    etcd: &Etcd,
+    etcd: &EtcdCluster,
     quorate_round: impl AsyncFn() -> Result<Round>,
     etcd_round: impl AsyncFn() -> Result<Round>,
 ) -> Result<()> {
@@ -217,13 +202,11 @@ async fn compare(
             rounds.push(etcd_round().await?);
         }
     }
-    let rate = |rounds: &[Round]| median(rounds.iter().map(|round| round.per_second).collect());
-    let ratio = rate(&quorate) / rate(&leader).max(rate(&all));
     let [quorate, leader, all] = [quorate, leader, all].map(|rounds| {
-        let cpu_us = median(rounds.iter().map(|round| round.per_operation.cpu_us).collect());
-        format!("{:.0}/s ({cpu_us:.1} us of CPU)", rate(&rounds))
+        let rate = median(rounds.iter().map(|round| round.per_second).collect());
+        let cpu_us = median(rounds.iter().map(|round| round.cpu_us).collect());
+        format!("{rate:.0}/s, {cpu_us:.1} us of CPU")
     });
-    let measurements = format!("{quorate}; etcd's leader {leader}, all members {all}");
-    report(format!("{figure}, Quorate / etcd {}", etcd.cluster.version), ratio, measurements);
+    println!("| {figure} | {quorate} | {leader} | {all} |");
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! A local etcd cluster with three members, mutual TLS for clients and peers, and otherwise default settings.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command};
@@ -14,7 +15,7 @@ use quorate_pki::{Authority, CertTime, Credentials, ExpectedNode, Role};
 use tempfile::TempDir;
 use tokio_rustls::TlsConnector;
 
-use crate::cluster::{Servers, Usage, wait_for};
+use crate::cluster::{Servers, wait_for};
 use crate::grpc::{Channel, Message};
 
 pub(crate) const MEMBERS: usize = 3;
@@ -52,7 +53,9 @@ const TARGET_MOD: u64 = 2;
 /// Running etcd members. Dropping the cluster kills them and removes their files.
 pub(crate) struct EtcdCluster {
     /// One client per member, starting with the leader.
-    pub clients: Vec<EtcdClient>,
+    clients: Vec<EtcdClient>,
+    /// The number of members over which requests are spread. With 1, all go to the leader.
+    pub spread: Cell<usize>,
     pub version: String,
     members: Vec<Child>,
     dir: TempDir,
@@ -70,7 +73,8 @@ impl EtcdCluster {
             Arc::new(client_config(&Credentials::from_leaf(&ca, &leaf, now)?, b"h2", ExpectedNode::AnyNode)?).into();
         let log_path = dir.path().join("log");
         let log = File::create(&log_path)?;
-        let mut etcd = Self { clients: Vec::new(), version: String::new(), members: Vec::new(), dir, ports };
+        let spread = Cell::new(1);
+        let mut etcd = Self { clients: Vec::new(), spread, version: String::new(), members: Vec::new(), dir, ports };
         for member in 0..MEMBERS {
             let child = etcd.command(member).stderr(log.try_clone()?).spawn();
             etcd.members.push(child.context("cannot start etcd; run `make deps-etcd`")?);
@@ -79,6 +83,11 @@ impl EtcdCluster {
             tokio::time::timeout(STARTUP_TIMEOUT, wait_for("etcd", async || etcd.connect(&tls).await)).await;
         connected.with_context(|| format!("etcd is not ready; log: {:?}", fs::read_to_string(log_path)))??;
         Ok(etcd)
+    }
+
+    /// Returns the client for the request with this number.
+    pub(crate) fn client(&self, number: u64) -> Result<&EtcdClient> {
+        Ok(&self.clients[usize::try_from(number)? % self.spread.get()])
     }
 
     fn command(&self, member: usize) -> Command {
@@ -113,8 +122,8 @@ impl EtcdCluster {
 }
 
 impl Servers for EtcdCluster {
-    fn usage(&self) -> Result<Usage> {
-        Usage::of(self.members.iter().map(Child::id))
+    fn pids(&self) -> Vec<u32> {
+        self.members.iter().map(Child::id).collect()
     }
 }
 

@@ -1,60 +1,58 @@
-//! The costs of one node with 2 GiB of memory, at its full size relative to a tenth of it.
+//! The costs of one node with 2 GiB of memory, at a tenth of its full size and at its full size.
 //!
-//! Each size has a node of its own, so that rounds can alternate. A thread evicts their files from the page cache once
-//! per second. The costs at each tenth of the load go to standard error, in the format that `growth.py` reads.
+//! A thread evicts the node's files from the page cache once per second. The costs at each tenth of the load are
+//! printed in the format that `growth.py` reads.
 
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
 use procfs::process::Process;
 use quorate_bench::cluster::{LocalClusterOptions, NodeAction};
+use quorate_protocol::types::Address;
 use rustix::fs::{Advice, fadvise};
+use serde_json::Value as Json;
 
-use crate::cli::Cli;
-use crate::cluster::{Cluster, Servers as _, Usage, default_nodes, wait_for};
-use crate::load::{Keys, closed_loop, fill, get, scatter};
-use crate::{KIB, MIB, Options, ROUNDS, median, mib, report};
+use crate::cluster::{Cluster, Servers as _, default_nodes, ticks_to_us, wait_for};
+use crate::load::{closed_loop, for_each, get, scatter, value};
+use crate::{MIB, Options, ROUNDS, median};
 
-const KEYS: Keys = Keys::Tens("items");
+/// The time limit of an insert, which must outlast a write stall.
+const INSERT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The node counts as idle if it reads and writes fewer than `IDLE_BYTES` during this period.
+const IDLE_PERIOD: Duration = Duration::from_secs(3);
+const IDLE_BYTES: u64 = 1 << 20;
 
 pub(crate) async fn growth(options: &Options, items: u64, value_bytes: usize) -> Result<()> {
     let tenth = options.scaled(items / 100) * 10;
-    let figure = |name: &str| format!("{name}, {} / {tenth} items of {value_bytes} B", 10 * tenth);
-    let compare = |name: &str, large: Cost, small: Cost| {
-        report(figure(name), large.value / small.value, format!("{}; {}", large.text, small.text));
-    };
-    let mut small = LoadedNode::start(options, value_bytes).await?;
-    let mut large = LoadedNode::start(options, value_bytes).await?;
-    for _ in 0..9 {
-        large.grow(tenth).await?;
-    }
-    compare("CPU of an insert", large.grow(tenth).await?, small.grow(tenth).await?);
-    for (name, read) in [("CPU of an uncached get", Read::Get), ("CPU of an uncached range of 10", Read::Range)] {
-        let mut large_costs = Vec::new();
-        let mut small_costs = Vec::new();
-        for _ in 0..ROUNDS {
-            large_costs.push(large.read(read).await?.cpu_us);
-            small_costs.push(small.read(read).await?.cpu_us);
+    for tenths in [1, 10] {
+        let mut node = LoadedNode::start(options, value_bytes).await?;
+        for _ in 1..tenths {
+            node.grow(tenth).await?;
         }
-        let large_us = median(large_costs);
-        let small_us = median(small_costs);
-        report(figure(name), large_us / small_us, format!("{large_us:.1} us; {small_us:.1} us"));
+        let insert_us = node.grow(tenth).await?;
+        let mut get_us = Vec::new();
+        for _ in 0..ROUNDS {
+            get_us.push(node.read(Read::Get).await?);
+        }
+        println!("\n| Figure | {} items of {value_bytes} bytes |\n|---|---:|", node.items);
+        println!("| CPU of an insert, with its compactions | {insert_us:.0} us |");
+        println!("| CPU of an uncached get | {:.0} us |", median(get_us));
+        println!("| Time from `kill -9` to a get | {:.1} s |", node.restart().await?.as_secs_f64());
+        println!("| CPU per item of a full backup | {:.0} us |", node.back_up().await?);
+        println!("| CPU per item of a move to a second node | {:.0} us |\n", node.move_half().await?);
     }
-    let peak = large.peak_memory()?;
-    report("Peak RSS / memory setting", peak / (2048 * MIB) as f64, mib(peak));
-    compare("Time from `kill -9` to a get", large.restart().await?, small.restart().await?);
-    compare("CPU per item of a backup", large.back_up().await?, small.back_up().await?);
-    compare("CPU per item of a move", large.move_half().await?, small.move_half().await?);
     Ok(())
 }
 
-/// A figure, and the measurements behind it.
-struct Cost {
-    value: f64,
-    text: String,
+/// Returns the address of an item. Each key has ten items.
+fn address(number: u64) -> Address {
+    let name = Bytes::from(format!("{number:012}"));
+    Address::new("items".into(), name.slice(..11), name.slice(11..)).expect("the keys are short")
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -63,10 +61,12 @@ enum Read {
     Range,
 }
 
-/// A cluster of one member and one spare node.
+/// A cluster of one member and one spare node. Its measurements return CPU time in microseconds per item or request.
 struct LoadedNode<'a> {
     options: &'a Options,
     cluster: Cluster,
+    /// The directory of the cluster, in which commands run.
+    dir: PathBuf,
     items: u64,
     value_bytes: usize,
     /// The seed of the current round's keys, so that no round repeats those of another.
@@ -77,110 +77,140 @@ impl<'a> LoadedNode<'a> {
     async fn start(options: &'a Options, value_bytes: usize) -> Result<Self> {
         let nodes = LocalClusterOptions { nodes: 1, spare_nodes: 1, memory: Some("2 GiB"), ..default_nodes(options) };
         let cluster = Cluster::start(&nodes).await?;
-        let dir = cluster.nodes.data_dir("n1");
+        let dir = cluster.nodes.profile().with_file_name("");
+        let profile = fs::read_to_string(cluster.nodes.profile())?;
+        let profile = profile.replace("client.crt", "admin.crt").replace("client.key", "admin.key");
+        fs::write(dir.join("admin.toml"), profile)?;
+        let data_dir = dir.join("n1");
         thread::spawn(move || {
-            while dir.exists() {
-                evict(&dir);
+            while data_dir.exists() {
+                for file in data_files(&data_dir).into_iter().flat_map(File::open) {
+                    fadvise(file, 0, None, Advice::DontNeed).expect("the advice is valid for a regular file");
+                }
                 thread::sleep(Duration::from_secs(1));
             }
         });
-        Ok(Self { options, cluster, items: 0, value_bytes, seed: 0 })
+        Ok(Self { options, cluster, dir, items: 0, value_bytes, seed: 0 })
     }
 
-    /// Inserts `count` items. Their cost includes the compactions that follow.
-    async fn grow(&mut self, count: u64) -> Result<Cost> {
-        let before = self.cluster.usage()?;
-        let started = Instant::now();
-        fill(&self.cluster.client, KEYS, self.items..self.items + count, self.value_bytes).await?;
+    async fn insert(&mut self, count: u64) -> Result<()> {
+        let in_flight = (MIB / self.value_bytes).clamp(1, 256);
+        for_each(self.items..self.items + count, in_flight, async |number| {
+            let put = self.cluster.client.put(address(number), value(number, self.value_bytes));
+            put.sibling().timeout(INSERT_TIMEOUT).send().await?;
+            Ok(())
+        })
+        .await?;
         self.items += count;
-        self.cluster.wait_until_idle().await?;
-        let rate = count as f64 / started.elapsed().as_secs_f64();
-        let used = self.cluster.usage()? - before;
-        let cpu_us = used.cpu_us / count as f64;
-        let written = used.written / count as f64;
-        let stored = self.cluster.stored_bytes("n1")?;
-        let get = self.read(Read::Get).await?;
-        let range = self.read(Read::Range).await?;
-        eprintln!(
-            "value_bytes={} items={} stored_bytes={stored} insert_us={cpu_us:.1} written_bytes={written:.0} \
-             get_us={:.1} read_bytes={:.0} range_us={:.1}",
-            self.value_bytes, self.items, get.cpu_us, get.read, range.cpu_us,
-        );
-        let text = format!("{cpu_us:.1} us, {rate:.0}/s, {written:.0} B written, {} stored", mib(stored));
-        Ok(Cost { value: cpu_us, text })
+        Ok(())
     }
 
-    /// Returns the usage per read in one round.
-    async fn read(&mut self, read: Read) -> Result<Usage> {
+    /// Inserts `count` items, and prints a point of the plot. Their cost includes the compactions that follow.
+    async fn grow(&mut self, count: u64) -> Result<f64> {
+        let before = self.cluster.cpu_us()?;
+        self.insert(count).await?;
+        self.wait_until_idle().await?;
+        let insert_us = (self.cluster.cpu_us()? - before) / count as f64;
+        let files = data_files(&self.dir.join("n1"));
+        let stored: u64 = files.iter().flat_map(fs::metadata).map(|file| file.len()).sum();
+        let get_us = self.read(Read::Get).await?;
+        let range_us = self.read(Read::Range).await?;
+        println!(
+            "value_bytes={} items={} stored_bytes={stored} insert_us={insert_us:.1} get_us={get_us:.1} \
+             range_us={range_us:.1}",
+            self.value_bytes, self.items,
+        );
+        Ok(insert_us)
+    }
+
+    /// Runs one round of reads.
+    async fn read(&mut self, read: Read) -> Result<f64> {
         self.seed += 1 << 32;
         let client = &self.cluster.client;
         let request = async |(): &mut (), number| {
             let number = scatter(self.seed + number, self.items);
             match read {
-                Read::Get => get(client, KEYS.address(number)).await,
+                Read::Get => get(client, address(number)).await,
                 Read::Range => {
-                    let page = client.range(KEYS.address(number - number % 10)).limit(10).send().await?;
+                    let page = client.range(address(number - number % 10)).limit(10).send().await?;
                     ensure!(page.items.len() == 10, "the page has {} items", page.items.len());
                     Ok(())
                 }
             }
         };
-        Ok(closed_loop(&self.cluster, self.options.round(3), &mut [(); 32], request).await?.per_operation)
+        Ok(closed_loop(&self.cluster, self.options.round(3), &mut [(); 32], request).await?.cpu_us)
     }
 
-    fn peak_memory(&self) -> Result<f64> {
-        let process = Process::new(self.cluster.nodes.monitored_processes()[0].pid.try_into()?)?;
-        Ok(process.status()?.vmhwm.context("the server has exited")? as f64 * KIB as f64)
-    }
-
-    /// Kills the node while its write buffers are in use, and measures the time until it serves an item again.
-    async fn restart(&mut self) -> Result<Cost> {
-        let count = self.options.scaled((256 * MIB / (self.value_bytes + 256)) as u64);
-        fill(&self.cluster.client, KEYS, self.items..self.items + count, self.value_bytes).await?;
-        self.items += count;
+    /// Kills the node while its write buffers are in use, and returns the time until it serves an item again.
+    async fn restart(&mut self) -> Result<Duration> {
+        self.insert(self.options.scaled((256 * MIB / (self.value_bytes + 256)) as u64)).await?;
         self.cluster.nodes.apply("n1", NodeAction::Kill)?;
         let started = Instant::now();
         self.cluster.nodes.apply("n1", NodeAction::Restart)?;
-        wait_for("the node to serve", async || get(&self.cluster.client, KEYS.address(self.items - 1)).await).await?;
-        let seconds = started.elapsed().as_secs_f64();
-        self.cluster.wait_until_idle().await?;
-        let read = mib(self.cluster.usage()?.read);
-        Ok(Cost { value: seconds, text: format!("{seconds:.1} s, {read} read until idle") })
+        wait_for("the node to serve", async || get(&self.cluster.client, address(self.items - 1)).await).await?;
+        Ok(started.elapsed())
     }
 
-    async fn back_up(&self) -> Result<Cost> {
-        let cli = Cli::new(self.options, &self.cluster)?;
-        let backup = cli.measure(&cli.init("repository").await?).await?;
-        ensure!(backup.number("/items")? >= self.items as f64, "items are missing: {}", backup.output);
-        fs::remove_dir_all(self.cluster.nodes.profile().with_file_name("repository"))?;
-        let cpu_us = (backup.cpu_seconds + backup.server_cpu_seconds) * 1e6 / self.items as f64;
-        Ok(Cost { value: cpu_us, text: format!("{cpu_us:.1} us, {backup}") })
+    /// Makes a full backup. Its cost includes that of the command.
+    async fn back_up(&self) -> Result<f64> {
+        let cpu_us = || {
+            let own = Process::myself()?.stat()?;
+            anyhow::Ok(self.cluster.cpu_us()? + ticks_to_us((own.cutime + own.cstime).try_into()?))
+        };
+        self.run("backup init repository").await?;
+        self.wait_until_idle().await?;
+        let before = cpu_us()?;
+        let backup: Json = serde_json::from_str(&self.run("backup create --repository repository --json").await?)?;
+        let used = cpu_us()? - before;
+        ensure!(backup["items"].as_u64() >= Some(self.items), "items are missing: {backup}");
+        fs::remove_dir_all(self.dir.join("repository"))?;
+        Ok(used / self.items as f64)
     }
 
     /// Adds the spare node, which takes half of the partitions.
-    async fn move_half(&mut self) -> Result<Cost> {
-        let before = self.cluster.usage()?;
-        let started = Instant::now();
-        let flags = format!("--add n2={}", self.cluster.nodes.control_address(1));
-        Cli::new(self.options, &self.cluster)?.change_layout(&flags).await?;
-        let seconds = started.elapsed().as_secs();
-        let cpu_us = (self.cluster.usage()? - before).cpu_us / (self.items / 2) as f64;
+    async fn move_half(&mut self) -> Result<f64> {
+        let before = self.cluster.cpu_us()?;
+        let change = format!("cluster change --add n2={} --admin-dir .", self.cluster.nodes.control_address(1));
+        let plan = self.run(&change).await?;
+        let layout = plan.split_whitespace().skip_while(|word| *word != "--commit").nth(1);
+        let layout = layout.with_context(|| format!("no layout ID in {plan}"))?;
+        self.run(&format!("{change} --commit {layout}")).await?;
+        self.run("cluster progress --watch --admin-dir .").await?;
+        let used = self.cluster.cpu_us()? - before;
+        // This checks that the items can still be read.
         self.read(Read::Get).await?;
-        let moved = mib(self.cluster.stored_bytes("n2")?);
-        Ok(Cost { value: cpu_us, text: format!("{cpu_us:.1} us, {seconds} s for {moved}") })
+        Ok(used / (self.items / 2) as f64)
+    }
+
+    /// Runs a command as the administrator, and returns its output.
+    async fn run(&self, line: &str) -> Result<String> {
+        let mut command = Command::new(&self.options.server);
+        command.args(["--profile", "admin.toml"]).args(line.split(' '));
+        command.current_dir(&self.dir).env("QUORATE_BACKUP_KEY_FILE", "backup.key");
+        let output = tokio::task::spawn_blocking(move || command.output()).await??;
+        ensure!(output.status.success(), "{line} failed: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Waits until the member's flushes and compactions have ended.
+    async fn wait_until_idle(&self) -> Result<()> {
+        let member = Process::new(self.cluster.pids()[0].try_into()?)?;
+        let io_bytes = || member.io().map(|io| io.rchar + io.write_bytes);
+        wait_for("the node to become idle", async || {
+            let before = io_bytes()?;
+            tokio::time::sleep(IDLE_PERIOD).await;
+            let bytes = io_bytes()? - before;
+            ensure!(bytes < IDLE_BYTES, "it has read and written {bytes} bytes");
+            Ok(())
+        })
+        .await
     }
 }
 
-/// Evicts the table and blob files below `dir` from the page cache. Skips the files that the node has just removed.
-fn evict(dir: &Path) {
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let path = entry.path();
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            evict(&path);
-        } else if path.extension().is_some_and(|suffix| suffix == "sst" || suffix == "blob")
-            && let Ok(file) = File::open(path)
-        {
-            fadvise(file, 0, None, Advice::DontNeed).expect("the advice is valid for a regular file");
-        }
+/// Returns the table files and blob files below `path`. The node may remove any of them at any time.
+fn data_files(path: &Path) -> Vec<PathBuf> {
+    if path.extension().is_some_and(|suffix| suffix == "sst" || suffix == "blob") {
+        return vec![path.to_owned()];
     }
+    fs::read_dir(path).into_iter().flatten().flatten().flat_map(|entry| data_files(&entry.path())).collect()
 }

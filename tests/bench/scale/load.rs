@@ -1,7 +1,6 @@
 //! Keys, values, and closed-loop load.
 
 use std::cell::Cell;
-use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -12,31 +11,7 @@ use quorate_client::Client;
 use quorate_protocol::types::Address;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::MIB;
-use crate::cluster::{Servers, Usage};
-
-/// The time limit of a write while data is loaded, which must outlast a write stall.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A numbering of the items of the named table.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Keys {
-    /// Each item has its own key.
-    Distinct(&'static str),
-    /// Each key has ten items.
-    Tens(&'static str),
-}
-
-impl Keys {
-    pub(crate) fn address(self, number: u64) -> Address {
-        let name: Bytes = format!("{number:012}").into();
-        let address = match self {
-            Self::Distinct(table) => Address::new(table.into(), name, Bytes::new()),
-            Self::Tens(table) => Address::new(table.into(), name.slice(..11), name.slice(11..)),
-        };
-        address.expect("the names are within the limits")
-    }
-}
+use crate::cluster::Servers;
 
 /// Maps `number` to a uniformly distributed number below `bound`.
 pub(crate) fn scatter(number: u64, bound: u64) -> u64 {
@@ -59,18 +34,6 @@ pub(crate) async fn for_each(
     stream::iter(numbers).map(Ok).try_for_each_concurrent(in_flight, |number| operation(number)).await
 }
 
-/// Inserts new items with values of `bytes` bytes.
-pub(crate) async fn fill(client: &Client, keys: Keys, numbers: Range<u64>, bytes: usize) -> Result<()> {
-    let replicas = client.view().parameters.replicas;
-    for_each(numbers, (MIB / bytes).clamp(1, 256), async |number| {
-        // Wait for all replicas, so that none falls behind and needs repair during a measurement.
-        let put = client.put(keys.address(number), value(number, bytes)).sibling().w(replicas);
-        put.timeout(LOAD_TIMEOUT).send().await?;
-        Ok(())
-    })
-    .await
-}
-
 /// Reads an item, and fails if it does not exist.
 pub(crate) async fn get(client: &Client, address: Address) -> Result<()> {
     ensure!(!client.get(address).send().await?.is_absent(), "a stored item was not found");
@@ -81,8 +44,8 @@ pub(crate) async fn get(client: &Client, address: Address) -> Result<()> {
 pub(crate) struct Round {
     pub operations: f64,
     pub per_second: f64,
-    /// The usage of all servers, divided by the number of operations.
-    pub per_operation: Usage,
+    /// The CPU time of all servers, divided by the number of operations.
+    pub cpu_us: f64,
 }
 
 /// Has each worker run `operation` repeatedly for `duration`. Operations are numbered from 0.
@@ -92,7 +55,9 @@ pub(crate) async fn closed_loop<W>(
     workers: &mut [W],
     operation: impl AsyncFn(&mut W, u64) -> Result<()>,
 ) -> Result<Round> {
-    let (before, started, count) = (cluster.usage()?, Instant::now(), Cell::new(0));
+    let cpu_before = cluster.cpu_us()?;
+    let started = Instant::now();
+    let count = Cell::new(0);
     let run = async |worker: &mut W| {
         while started.elapsed() < duration {
             operation(worker, count.replace(count.get() + 1)).await?;
@@ -100,10 +65,7 @@ pub(crate) async fn closed_loop<W>(
         anyhow::Ok(())
     };
     workers.iter_mut().map(&run).collect::<FuturesUnordered<_>>().try_collect::<()>().await?;
-    let (Usage { cpu_us, read, written }, count) = (cluster.usage()? - before, count.get() as f64);
-    Ok(Round {
-        operations: count,
-        per_second: count / started.elapsed().as_secs_f64(),
-        per_operation: Usage { cpu_us: cpu_us / count, read: read / count, written: written / count },
-    })
+    let operations = count.get() as f64;
+    let cpu_us = (cluster.cpu_us()? - cpu_before) / operations;
+    Ok(Round { operations, per_second: operations / started.elapsed().as_secs_f64(), cpu_us })
 }

@@ -5,20 +5,18 @@
 //!   make bench SUITE=large ARGS='--scale 0.1'
 //! ```
 //!
-//! Each result is a row of a Markdown table, and most are ratios of two measurements from the same run. Rates and CPU
-//! times need an otherwise idle machine.
+//! That command cannot send gRPC requests to etcd, and it writes or reads every key before each run, which would take
+//! hours on a large node. Rates and CPU times need an otherwise idle machine.
 
-#![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "a program that prints a table")]
+#![allow(missing_docs, clippy::print_stdout, reason = "a program that prints tables")]
 
 mod cas;
-mod cli;
 mod cluster;
 mod etcd;
 mod grpc;
 mod large_node;
 mod load;
 
-use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -65,23 +63,22 @@ impl Options {
 enum Scenario {
     /// Request rates of a .cas table, relative to etcd. Needs `etcd` in the PATH.
     Etcd,
-    /// A node with 2 GiB of memory and 50 million small items, relative to a tenth of them. Needs 25 GiB of disk space.
+    /// A node with 2 GiB of memory and 5 and 50 million small items. Needs 25 GiB of disk space.
     ManyItems,
-    /// Like many-items, with 20 GB of larger items. Needs 45 GiB of disk space.
+    /// Like many-items, with 2 and 20 GB of larger items. Needs 45 GiB of disk space.
     ManyBytes,
 }
 
-/// The number of alternating rounds from which a median is taken.
+/// The number of rounds from which a median is taken.
 const ROUNDS: usize = 5;
-const KIB: usize = 1024;
-const MIB: usize = 1024 * KIB;
+const MIB: usize = 1 << 20;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let (options, started) = (Options::parse(), Instant::now());
+    let options = Options::parse();
+    let started = Instant::now();
     let MachineInfo { cpu, cores, .. } = MachineInfo::detect();
     println!("{cpu}, {cores} cores, scale {}\n", options.scale);
-    println!("| Figure | Result | Measurements |\n|---|---:|---|");
     // Dropping the scenario stops its servers and removes their files.
     tokio::select! {
         result = Box::pin(run(&options)) => result?,
@@ -103,16 +100,7 @@ async fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Prints one row of the result table.
-fn report(figure: impl Display, result: f64, measurements: impl Display) {
-    println!("| {figure} | {result:.2} | {measurements} |");
-}
-
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
-}
-
-fn mib(bytes: f64) -> String {
-    format!("{:.1} MiB", bytes / MIB as f64)
 }
