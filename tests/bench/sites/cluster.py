@@ -102,7 +102,7 @@ class Cluster:
             self.start(node)
         members = [word for node in nodes for word in (f"{node}={self.address(node)}", f"--zone={node}={node[0]}")]
         options = [f"--replicas={self.replicas}", "--partitions=32", "--wait=60s"]
-        self.creation_output = self.run("cluster", "create", *members, *options)
+        self.run("cluster", "create", *members, *options)
         self.admin("access", "grant", "app", "write", "table:*", "bucket:*")
         self.token = json.loads(self.admin("access", "token", "add", "app", "--json"))["token"]
         self.s3_key = json.loads(self.admin("access", "key", "add", "app", "--json"))

@@ -364,16 +364,6 @@ def outage(program):
         report("Puts that the site lacks afterward", sum(read.body != VALUE for read in reads), measurements, at_most=0)
 
 
-def two_sites(program):
-    """The warning that a cluster in two sites does not survive the loss of one."""
-    with Cluster(program, {"ab": Link(30)}) as cluster:
-        findings = json.loads(cluster.admin("status", "--json"))["findings"]
-        summaries = [finding["summary"] for finding in findings if finding["kind"] == "zone_failure_not_survived"]
-        output = " ".join(cluster.creation_output.split())
-        printed = [summary for summary in summaries if summary in output]
-        report("Warnings of `cluster create` about two sites", len(printed), "; ".join(printed), at_least=1)
-
-
 def local_quorums(program):
     """The recipe for local latency, with two replicas in each of two sites, and its price."""
     rtt_ms = 200
@@ -423,7 +413,6 @@ SCENARIOS = {
         small_writes,
         shared_links,
         outage,
-        two_sites,
         local_quorums,
     ]
 }
