@@ -663,9 +663,8 @@ impl NodeShared {
         let mut reports = 0;
         for (_, report) in self.cached_reports() {
             reports += 1;
-            let (hints, hint_bytes) = report.hints;
-            summary.hints += hints;
-            summary.hint_bytes += hint_bytes;
+            summary.hints += report.hints;
+            summary.hint_bytes += report.hint_bytes;
             summary.key_hints += report.key_hints;
             for (_, since) in &report.in_sync {
                 partitions += 1;

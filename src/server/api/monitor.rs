@@ -32,9 +32,9 @@ use tokio::sync::mpsc;
 
 use crate::cluster::membership::Gossip;
 use crate::cluster::rpc::ControlCommand;
-use crate::metrics::{NodeStats, WatchStats, render};
+use crate::metrics::{NodeStats, render};
 use crate::requests::queries;
-use crate::state::{NodeShared, URL_SETTING, role_name};
+use crate::state::{NodeShared, URL_SETTING};
 
 /// The interval between the queries for the URL of a member that does not answer.
 const URL_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
@@ -132,8 +132,6 @@ impl NodeMonitor {
 
     /// Collects the statistics that the node's threads have published in memory, without waiting for any thread.
     fn node_stats(&self) -> NodeStats {
-        let now = self.shared.clock.instant();
-        let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.status_cache().latest());
         let view = self.shared.view();
         let gossip = self.shared.gossip();
         let credentials = self.credentials.current();
@@ -142,9 +140,9 @@ impl NodeMonitor {
         NodeStats {
             status: self.status(),
             commit: self.shared.build.commit,
-            shards: reports.map(|report| report.stats(now)).collect(),
+            now: self.shared.clock.instant(),
+            shards: self.shared.cached_reports().map(|(_, report)| report).collect(),
             node_names: names.collect(),
-            moves: self.moves(view.as_deref()),
             gossip: gossip.map(Gossip::counters).unwrap_or_default(),
             member_counts: gossip.map(Gossip::member_counts).unwrap_or_default(),
             rejected: self.shared.rejected(),
@@ -154,11 +152,9 @@ impl NodeMonitor {
             quic: self.stats.snapshot(),
             http: self.shared.http.stats(),
             tables: self.shared.requests.table_totals(),
-            watches: WatchStats {
-                active: self.shared.http.watches_active.load(Ordering::Relaxed),
-                changes: self.shared.http.watch_changes.load(Ordering::Relaxed),
-                polls_rejected: self.shared.admission.rejected_polls(),
-            },
+            watches: self.shared.http.watches_active.load(Ordering::Relaxed),
+            watch_changes: self.shared.http.watch_changes.load(Ordering::Relaxed),
+            rejected_polls: self.shared.admission.rejected_polls(),
             objects: self.s3.stats(),
             dynamodb: self.dynamodb.stats(),
             process: self.shared.process.stats(),
@@ -207,14 +203,6 @@ impl NodeMonitor {
         let url = settings.into_iter().find(|(name, _)| name == URL_SETTING).map(|(_, url)| url);
         urls().insert(node, MemberUrl { process, url: url.clone(), ask_at: now });
         url
-    }
-
-    /// Returns, for each moving partition, this node's role and the names of the members that the move is waiting for.
-    fn moves(&self, view: Option<&View>) -> Vec<(&'static str, Vec<String>)> {
-        let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.status_cache().latest());
-        let name = |node: &NodeId| view.map(|view| view.roster.name_of(*node)).unwrap_or_default();
-        let moves = reports.flat_map(|report| report.moves.clone());
-        moves.map(|movement| (role_name(movement.role), movement.waits_for.iter().map(name).collect())).collect()
     }
 }
 

@@ -15,7 +15,6 @@
 
 use quorate_protocol::wire::NodeComponent;
 use quorate_shard::{CounterMetric, Counters};
-use quorate_storage::ItemCacheStats;
 
 use super::families::{
     bucket_bytes, by_link, by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, quotas,
@@ -23,10 +22,11 @@ use super::families::{
 };
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
+use crate::state::role_name;
 
 /// The function that extracts a metric's value from a stats snapshot.
 #[derive(Debug, Clone, Copy)]
-pub enum MetricSource {
+pub(super) enum MetricSource {
     /// A per-shard counter, summed over all shards.
     ShardCounter(fn(&Counters) -> u64),
     /// A node-wide counter.
@@ -51,7 +51,7 @@ pub struct Metric {
     /// The description in the metric's `# HELP` line.
     pub help: &'static str,
     /// The function that reads the metric's value.
-    pub source: MetricSource,
+    pub(super) source: MetricSource,
 }
 
 const fn counter(name: &'static str, help: &'static str, read: fn(&NodeStats) -> u64) -> Metric {
@@ -125,27 +125,21 @@ const METRICS: &[Metric] = &[
         Counter,
         TABLE_LABELS,
         "Number of those requests that failed or were refused.",
-        |n, out| {
-            tables(n, out, |totals| totals.errors as f64);
-        },
+        |n, out| tables(n, out, |totals| totals.errors as f64),
     ),
     family(
         "quorate_table_bytes_total",
         Counter,
         TABLE_LABELS,
         "Size of those requests and of their responses.",
-        |n, out| {
-            tables(n, out, |totals| totals.bytes as f64);
-        },
+        |n, out| tables(n, out, |totals| totals.bytes as f64),
     ),
     family(
         "quorate_table_request_seconds_total",
         Counter,
         TABLE_LABELS,
         "Sum of the latencies of those requests.",
-        |n, out| {
-            tables(n, out, |totals| totals.time.as_secs_f64());
-        },
+        |n, out| tables(n, out, |totals| totals.time.as_secs_f64()),
     ),
     family(
         "quorate_request_seconds",
@@ -180,7 +174,7 @@ const METRICS: &[Metric] = &[
         "Number of live versions per read: 0 means not found, and 2 or more are siblings.",
         |n, out| out.push_histogram(&[], &merge_histograms(n.request_stats().map(|m| &m.versions))),
     ),
-    gauge("quorate_requests_in_flight", "Number of requests in flight.", |n| n.sum(|s| s.in_flight) as f64),
+    gauge("quorate_requests_in_flight", "Number of requests in flight.", |n| n.sum(|s| s.in_flight as u64) as f64),
     gauge("quorate_requests_in_flight_bytes", "Total size of the requests in flight.", |n| n.request_bytes as f64),
     counter("quorate_requests_rejected_total", "Number of requests rejected because of overload.", |n| n.rejected),
     family(
@@ -229,7 +223,7 @@ const METRICS: &[Metric] = &[
         &["partition"],
         "Time since anti-entropy last brought the partition in sync with all its other replicas.",
         |n, out| {
-            for (partition, age) in n.shards.iter().flat_map(|shard| &shard.in_sync_ages) {
+            for (partition, age) in n.in_sync_ages() {
                 if let Some(age) = age {
                     out.push(&[&partition.to_string()], age.as_secs_f64());
                 }
@@ -239,7 +233,7 @@ const METRICS: &[Metric] = &[
     gauge(
         "quorate_partitions_unrepaired",
         "Number of partitions that anti-entropy has not compared with all other replicas since the process started.",
-        |n| n.shards.iter().flat_map(|shard| &shard.in_sync_ages).filter(|(_, age)| age.is_none()).count() as f64,
+        |n| n.in_sync_ages().filter(|(_, age)| age.is_none()).count() as f64,
     ),
     // The purge horizon.
     optional_gauge(
@@ -277,9 +271,7 @@ const METRICS: &[Metric] = &[
         Distribution,
         &[],
         "Time for which a shard paused for a snapshot.",
-        |n, out| {
-            out.push_histogram(&[], &merge_histograms(n.request_stats().map(|stats| &stats.hold_times)));
-        },
+        |n, out| out.push_histogram(&[], &merge_histograms(n.request_stats().map(|stats| &stats.hold_times))),
     ),
     gauge("quorate_snapshot_pins", "Number of pins that the shards keep for backups.", |n| {
         n.sum(|s| s.pins.pins) as f64
@@ -288,7 +280,7 @@ const METRICS: &[Metric] = &[
         n.sum(|s| s.pins.postponed_files) as f64
     }),
     gauge("quorate_hints_oldest_seconds", "Age of the oldest pending hint, at most the process uptime.", |n| {
-        n.shards.iter().map(|shard| shard.oldest_hint).max().unwrap_or_default().as_secs_f64()
+        n.oldest_hint().as_secs_f64()
     }),
     family(
         "quorate_hints_orphaned_total",
@@ -308,13 +300,13 @@ const METRICS: &[Metric] = &[
         Some(n.status.health.feed?.retention.as_secs_f64())
     }),
     gauge("quorate_feed_polls_waiting", "Number of polls that wait for this node's feed logs.", |n| {
-        n.sum(|s| s.waiting_polls) as f64
+        n.sum(|s| s.feed.waiting_polls as u64) as f64
     }),
     counter("quorate_feed_polls_rejected_total", "Number of polls rejected because their sender has too many.", |n| {
-        n.watches.polls_rejected
+        n.rejected_polls
     }),
-    gauge("quorate_http_watches", "Number of open watches over HTTP.", |n| n.watches.active as f64),
-    counter("quorate_http_watch_changes_total", "Number of changes sent by watches over HTTP.", |n| n.watches.changes),
+    gauge("quorate_http_watches", "Number of open watches over HTTP.", |n| n.watches as f64),
+    counter("quorate_http_watch_changes_total", "Number of changes sent by watches over HTTP.", |n| n.watch_changes),
     // Members and the layout.
     family(
         "quorate_members",
@@ -329,7 +321,7 @@ const METRICS: &[Metric] = &[
     ),
     family("quorate_peer_connected", Gauge, &["peer"], "1 if all links to the member are up.", |n, out| {
         for peer in &n.status.peers {
-            out.push(&[&peer.name], f64::from(u8::from(peer.connected)));
+            out.push(&[&peer.name], f64::from(peer.connected));
         }
     }),
     family(
@@ -341,7 +333,7 @@ const METRICS: &[Metric] = &[
             for peer in &n.status.peers {
                 let mut slow = n.shards.iter().flat_map(|shard| &shard.slow_peers);
                 let is_slow = slow.any(|index| n.node_names.get(index.as_index()) == Some(&peer.name));
-                out.push(&[&peer.name], f64::from(u8::from(is_slow)));
+                out.push(&[&peer.name], f64::from(is_slow));
             }
         },
     ),
@@ -383,9 +375,9 @@ const METRICS: &[Metric] = &[
         |n| f64::from(n.gossip.health_now + 1),
     ),
     counter("quorate_gossip_malformed_total", "Number of malformed gossip messages received.", |n| n.gossip.malformed),
-    gauge("quorate_member", "1 if the node belongs to a cluster.", |n| f64::from(u8::from(n.status.cluster.is_some()))),
+    gauge("quorate_member", "1 if the node belongs to a cluster.", |n| f64::from(n.status.cluster.is_some())),
     gauge("quorate_unverified", "1 if this node may have lost writes and does not count toward read quorums.", |n| {
-        f64::from(u8::from(n.status.unverified))
+        f64::from(n.status.unverified)
     }),
     family(
         "quorate_cas_operations_total",
@@ -410,14 +402,12 @@ const METRICS: &[Metric] = &[
         Distribution,
         &[],
         "Latency of decided requests for linearizable items.",
-        |n, out| {
-            out.push_histogram(&[], &merge_histograms(n.request_stats().map(|s| &s.registers.latency)));
-        },
+        |n, out| out.push_histogram(&[], &merge_histograms(n.request_stats().map(|s| &s.registers.latency))),
     ),
     gauge(
         "quorate_cas_partitions_without_vote",
         "Number of partitions in which this node cannot vote on linearizable items because it may have lost votes.",
-        |n| n.sum(|s| s.partitions_without_vote) as f64,
+        |n| n.sum(|s| s.partitions_without_vote as u64) as f64,
     ),
     gauge(
         "quorate_majority_loss_partitions",
@@ -446,7 +436,7 @@ const METRICS: &[Metric] = &[
         "Number of partitions being rebalanced, by this node's replica role.",
         |n, out| {
             for role in ["owner", "joining", "learner", "leaving"] {
-                out.push(&[role], n.moves.iter().filter(|(of, _)| *of == role).count() as f64);
+                out.push(&[role], n.moves().filter(|movement| role_name(movement.role) == role).count() as f64);
             }
         },
     ),
@@ -457,7 +447,7 @@ const METRICS: &[Metric] = &[
         "Number of partition moves on this node that are waiting for the given member.",
         |n, out| {
             for peer in &n.status.peers {
-                let waiting = n.moves.iter().filter(|(_, waits_for)| waits_for.contains(&peer.name));
+                let waiting = n.moves().filter(|movement| movement.waits_for.contains(&peer.node));
                 out.push(&[&peer.name], waiting.count() as f64);
             }
         },
@@ -468,18 +458,14 @@ const METRICS: &[Metric] = &[
         Distribution,
         &[],
         "Duration of one iteration (turn) of a shard's event loop, from the first input to the last output.",
-        |n, out| {
-            out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.times)));
-        },
+        |n, out| out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.times))),
     ),
     family(
         "quorate_queue_inputs",
         Distribution,
         &[],
         "Number of inputs in a shard's queue each time that the shard drains it.",
-        |n, out| {
-            out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.queued)));
-        },
+        |n, out| out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.queued))),
     ),
     family("quorate_commit_seconds", Distribution, &[], "Latency of RocksDB write batch commits.", |n, out| {
         out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.commit_times)));
@@ -522,7 +508,7 @@ const METRICS: &[Metric] = &[
         n.storage.cache_capacity_bytes as f64
     }),
     gauge("quorate_item_cache_bytes", "Memory used by the item caches of all shards.", |n| {
-        n.shards.iter().map(|shard| shard.item_cache.bytes).sum::<u64>() as f64
+        n.sum(|s| s.item_cache.bytes) as f64
     }),
     family(
         "quorate_item_lookups_total",
@@ -530,9 +516,8 @@ const METRICS: &[Metric] = &[
         &["source"],
         "Number of item cache lookups, by source: memory (hit) or rocksdb (miss).",
         |n, out| {
-            let sum = |of: fn(&ItemCacheStats) -> u64| n.shards.iter().map(|shard| of(&shard.item_cache)).sum::<u64>();
-            out.push(&["memory"], sum(|items| items.hits) as f64);
-            out.push(&["rocksdb"], sum(|items| items.misses) as f64);
+            out.push(&["memory"], n.sum(|s| s.item_cache.hits) as f64);
+            out.push(&["rocksdb"], n.sum(|s| s.item_cache.misses) as f64);
         },
     ),
     gauge("quorate_compaction_pending_bytes", "Estimated bytes that compaction still has to rewrite.", |n| {
@@ -549,7 +534,7 @@ const METRICS: &[Metric] = &[
         },
     ),
     gauge("quorate_writes_stopped", "1 if RocksDB has stopped accepting writes, or is about to.", |n| {
-        f64::from(u8::from(n.storage.writes_stopped))
+        f64::from(n.storage.writes_stopped)
     }),
     counter("quorate_background_errors_total", "Number of failed flushes and compactions.", |n| {
         n.storage.background_errors
@@ -577,7 +562,7 @@ const METRICS: &[Metric] = &[
         n.status.disk_reserve as f64
     }),
     gauge("quorate_disk_full", "1 if new values are rejected because disk space is low.", |n| {
-        f64::from(u8::from(!matches!(&*n.status.disk_level, "" | "normal")))
+        f64::from(!matches!(&*n.status.disk_level, "" | "normal"))
     }),
     // Chunk files.
     gauge("quorate_chunk_files", "Number of chunk files.", |n| n.storage.chunks.files as f64),
@@ -601,7 +586,7 @@ const METRICS: &[Metric] = &[
         Some(n.status.health.chunks.as_ref()?.inodes?.total as f64)
     }),
     optional_gauge("quorate_chunk_dir_full", "1 if new chunks are rejected for lack of space or inodes.", |n| {
-        Some(f64::from(u8::from(n.status.health.chunks.as_ref()?.is_full)))
+        Some(f64::from(n.status.health.chunks.as_ref()?.is_full))
     }),
     // Connections.
     gauge("quorate_quic_connections", "Number of open QUIC sessions with nodes and clients.", |n| {
@@ -851,7 +836,7 @@ const METRICS: &[Metric] = &[
         |n, out| {
             for component in NodeComponent::ALL {
                 let is_failing = n.status.health.faults.iter().any(|fault| fault.component == component);
-                out.push(&[component.as_str()], f64::from(u8::from(is_failing)));
+                out.push(&[component.as_str()], f64::from(is_failing));
             }
         },
     ),

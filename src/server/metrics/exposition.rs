@@ -15,8 +15,7 @@ use super::snapshot::NodeStats;
 /// # Panics
 ///
 /// Panics if a metric's samples do not match its declared type or labels, which the unit tests check.
-#[must_use]
-pub fn render(stats: &NodeStats) -> String {
+pub(crate) fn render(stats: &NodeStats) -> String {
     let families: Vec<MetricFamily> = catalog().filter_map(|metric| family(&metric, stats)).collect();
     let mut text = Vec::new();
     let encoded = TextEncoder::new().encode(&families, &mut text);

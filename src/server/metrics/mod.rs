@@ -42,11 +42,10 @@ pub(crate) mod process;
 mod samples;
 mod snapshot;
 
-pub use crate::requests::{OperationTotals, TABLES_MAX, TableTotals};
-pub use catalog::{Metric, MetricSource, catalog};
-pub use exposition::render;
-pub use samples::{MetricKind, Samples};
-pub use snapshot::{MemberCounts, NodeStats, PeerLinkStats, ProcessStats, ShardStats, TurnStats, WatchStats};
+pub use catalog::{Metric, catalog};
+pub(crate) use exposition::render;
+pub use samples::MetricKind;
+pub(crate) use snapshot::{MemberCounts, NodeStats, PeerLinkStats, ProcessStats, TurnStats};
 
 #[cfg(test)]
 mod tests;

@@ -32,7 +32,7 @@ impl MetricKind {
 
 /// A collector for the labeled samples of one metric.
 #[derive(Debug)]
-pub struct Samples {
+pub(super) struct Samples {
     kind: MetricKind,
     labels: &'static [&'static str],
     series: Vec<Sample>,
@@ -48,7 +48,7 @@ impl Samples {
     /// # Panics
     ///
     /// Panics if the metric has another type or the number of labels is wrong.
-    pub fn push(&mut self, labels: &[&str], value: f64) {
+    pub(super) fn push(&mut self, labels: &[&str], value: f64) {
         let mut sample = self.labeled(labels);
         match self.kind {
             MetricKind::Counter => {
@@ -71,7 +71,7 @@ impl Samples {
     /// # Panics
     ///
     /// Panics if the metric is not a histogram or the number of labels is wrong.
-    pub fn push_histogram<S: Scale>(&mut self, labels: &[&str], histogram: &Histogram<S>) {
+    pub(super) fn push_histogram<S: Scale>(&mut self, labels: &[&str], histogram: &Histogram<S>) {
         assert!(self.kind == MetricKind::Histogram, "push_histogram requires a histogram metric");
         let bucket = |(bound, count)| {
             let mut bucket = Bucket::default();
@@ -111,6 +111,7 @@ impl Samples {
         let labels = self.labels.iter().zip(values).filter(|(_, value)| !value.is_empty());
         Sample::from_label(labels.map(pair).collect())
     }
+
     pub(super) fn is_empty(&self) -> bool {
         self.series.is_empty()
     }

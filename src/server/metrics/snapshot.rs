@@ -2,9 +2,8 @@
 //!
 //! Undocumented fields are described by the help text of their metric in `catalog`.
 
-#![expect(missing_docs, reason = "the metric help texts document the fields")]
-
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_dynamodb_http::DynamoDbStats;
@@ -12,73 +11,75 @@ use quorate_frontend::HttpStats;
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::latency::LinkStats;
 use quorate_protocol::membership;
-use quorate_protocol::types::{BatchSizes, Histogram, PartitionId, Seconds};
+use quorate_protocol::types::{BatchSizes, Histogram, Instant, PartitionId, Seconds};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::NodeStatus;
 use quorate_report::findings::{FindingKind, Severity};
 use quorate_s3::ObjectStats;
-use quorate_shard::{Counters, RequestStats};
-use quorate_storage::{ItemCacheStats, StorageStats};
+use quorate_shard::{Counters, MoveStatus, RequestStats};
+use quorate_storage::StorageStats;
 use quorate_transport::QuicStats;
 
 use crate::requests::TableTotals;
+use crate::shard::status::ShardReport;
 
 /// A snapshot of all statistics of a node, from which its metrics are rendered.
 #[derive(Debug, Clone)]
-pub struct NodeStats {
+pub(crate) struct NodeStats {
     /// The node's status, as shown by `quorate status`.
-    pub status: NodeStatus,
+    pub(crate) status: NodeStatus,
     /// The commit that the binary was built from.
-    pub commit: &'static str,
-    /// The statistics of each shard that has published a report.
-    pub shards: Vec<ShardStats>,
+    pub(crate) commit: &'static str,
+    /// The time of the snapshot, up to which ages are counted.
+    pub(crate) now: Instant,
+    /// The latest report of each shard that has published one.
+    pub(crate) shards: Vec<Arc<ShardReport>>,
     /// The names of all known nodes, in peer index order.
-    pub node_names: Vec<String>,
-    /// For each moving partition, this node's role and the names of the members that the move is waiting for.
-    pub moves: Vec<(&'static str, Vec<String>)>,
+    pub(crate) node_names: Vec<String>,
     /// Counters of the gossip failure detector.
-    pub gossip: membership::GossipCounters,
+    pub(crate) gossip: membership::GossipCounters,
     /// The number of members in each state, including this node.
-    pub member_counts: MemberCounts,
+    pub(crate) member_counts: MemberCounts,
     /// The number of requests rejected because of overload.
-    pub rejected: u64,
+    pub(crate) rejected: u64,
     /// The total size in bytes of the requests in flight.
-    pub request_bytes: u64,
+    pub(crate) request_bytes: u64,
     /// Statistics of RocksDB, its write-ahead log and the disk.
-    pub storage: StorageStats,
+    pub(crate) storage: StorageStats,
     /// The number of times that this process has advanced its disk's write progress counter. Peers track that counter
     /// to detect a disk rollback.
-    pub disk_epoch_updates: u64,
+    pub(crate) disk_epoch_updates: u64,
     /// Statistics of the QUIC connections with nodes and clients.
-    pub quic: QuicStats,
+    pub(crate) quic: QuicStats,
     /// Request statistics of the HTTP API.
-    pub http: HttpStats,
+    pub(crate) http: HttpStats,
     /// The requests for the busiest tables and buckets.
-    pub tables: Vec<TableTotals>,
-    /// Statistics of watches, other than those of the feed logs.
-    pub watches: WatchStats,
+    pub(crate) tables: Vec<TableTotals>,
+    pub(crate) watches: u64,
+    pub(crate) watch_changes: u64,
+    pub(crate) rejected_polls: u64,
     /// Statistics of S3 traffic and object garbage collection.
-    pub objects: ObjectStats,
+    pub(crate) objects: ObjectStats,
     /// Statistics of the DynamoDB API.
-    pub dynamodb: DynamoDbStats,
+    pub(crate) dynamodb: DynamoDbStats,
     /// The CPU, memory and file descriptor usage of the process.
-    pub process: ProcessStats,
+    pub(crate) process: ProcessStats,
     /// The expiry times of the `node` and `ca` certificates, in Unix seconds.
-    pub certificates: Vec<(&'static str, u64)>,
+    pub(crate) certificates: Vec<(&'static str, u64)>,
     /// The number of the cluster's findings of each kind and severity that has any.
-    pub findings: Vec<(FindingKind, Severity, u32)>,
+    pub(crate) findings: Vec<(FindingKind, Severity, u32)>,
     /// The number of requests that access control denied.
-    pub access_denials: u64,
+    pub(crate) access_denials: u64,
     /// The quotas and their usage.
-    pub quotas: Vec<QuotaStatus>,
+    pub(crate) quotas: Vec<QuotaStatus>,
     /// The age of the latest success of each kind of background job.
-    pub job_ages: BTreeMap<&'static str, Duration>,
+    pub(crate) job_ages: BTreeMap<&'static str, Duration>,
     /// The counters of the audit log.
-    pub audit: crate::audit::AuditStats,
+    pub(crate) audit: crate::audit::AuditStats,
     /// The number of log lines that the process has dropped.
-    pub dropped_log_lines: u64,
+    pub(crate) dropped_log_lines: u64,
     /// The number of panics that the process has survived.
-    pub panics: u64,
+    pub(crate) panics: u64,
 }
 
 impl NodeStats {
@@ -88,8 +89,8 @@ impl NodeStats {
     }
 
     /// Sums a statistic over all shards.
-    pub(super) fn sum(&self, select: fn(&ShardStats) -> u64) -> u64 {
-        self.shards.iter().map(select).sum()
+    pub(super) fn sum(&self, select: fn(&ShardReport) -> u64) -> u64 {
+        self.shards.iter().map(|shard| select(shard)).sum()
     }
 
     /// Returns the request statistics of each shard.
@@ -97,85 +98,66 @@ impl NodeStats {
         self.shards.iter().map(|shard| &shard.request_stats)
     }
 
-    /// Returns the time since the least recently synchronized partition last matched its other replicas. Returns `None`
-    /// if that time is unknown for any partition.
+    /// Returns the partitions that are being rebalanced.
+    pub(super) fn moves(&self) -> impl Iterator<Item = &MoveStatus> {
+        self.shards.iter().flat_map(|shard| &shard.moves)
+    }
+
+    /// Returns the time since each partition last matched all its other replicas, or `None` if that is unknown.
+    pub(super) fn in_sync_ages(&self) -> impl Iterator<Item = (PartitionId, Option<Duration>)> {
+        let times = self.shards.iter().flat_map(|shard| &shard.in_sync);
+        times.map(|(partition, since)| (*partition, since.map(|since| self.now.since(since))))
+    }
+
+    /// Returns the longest of [`Self::in_sync_ages`], or `None` if any is unknown.
     pub(super) fn in_sync_age(&self) -> Option<Duration> {
-        let ages = self.shards.iter().flat_map(|shard| &shard.in_sync_ages);
-        ages.map(|(_, age)| *age).collect::<Option<Vec<_>>>()?.into_iter().max()
+        self.in_sync_ages().map(|(_, age)| age).collect::<Option<Vec<_>>>()?.into_iter().max()
+    }
+
+    /// Returns the age of the oldest pending hint, which keeps growing after its shard's report.
+    pub(super) fn oldest_hint(&self) -> Duration {
+        let reports = self.shards.iter().filter(|shard| shard.hints > 0);
+        reports.map(|shard| shard.oldest_hint + self.now.since(shard.at)).max().unwrap_or_default()
     }
 }
 
 /// The state of one shard's links to a connected peer.
 #[derive(Debug, Clone, Copy)]
-pub struct PeerLinkStats {
-    pub peer: PeerIndex,
-    pub stats: LinkStats,
+pub(crate) struct PeerLinkStats {
+    pub(crate) peer: PeerIndex,
+    pub(crate) stats: LinkStats,
     /// The size of the large requests that wait for the links.
-    pub queued_bytes: usize,
-}
-
-/// A snapshot of one shard's counters, gauges and histograms.
-#[derive(Debug, Clone, Default)]
-pub struct ShardStats {
-    pub counters: Counters,
-    pub request_stats: RequestStats,
-    pub slow_peers: Vec<PeerIndex>,
-    pub links: Vec<PeerLinkStats>,
-    pub turns: TurnStats,
-    pub item_cache: ItemCacheStats,
-    pub in_flight: u64,
-    /// The rate of background work as a fraction of its unthrottled rate.
-    pub background_share: f64,
-    pub hints: u64,
-    pub hint_bytes: u64,
-    pub key_hints: u64,
-    pub waiting_polls: u64,
-    pub partitions_without_vote: u64,
-    /// The age of the oldest pending hint, counted from when this process stored or loaded it.
-    pub oldest_hint: Duration,
-    /// The longest time for which a partition has not been scrubbed.
-    pub oldest_scrub: Duration,
-    pub pins: quorate_shard::PinStats,
-    /// The time since each partition last matched all its other replicas, or `None` if unknown.
-    pub in_sync_ages: Vec<(PartitionId, Option<Duration>)>,
-}
-
-/// The counters of watches over HTTP, and of rejected polls.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct WatchStats {
-    pub active: u64,
-    pub changes: u64,
-    pub polls_rejected: u64,
+    pub(crate) queued_bytes: usize,
 }
 
 /// Histograms of the duration and batch sizes of a shard's event loop iterations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct TurnStats {
-    pub times: Histogram<Seconds>,
-    pub queued: Histogram<BatchSizes>,
-    pub commit_times: Histogram<Seconds>,
+pub(crate) struct TurnStats {
+    pub(crate) times: Histogram<Seconds>,
+    pub(crate) queued: Histogram<BatchSizes>,
+    pub(crate) commit_times: Histogram<Seconds>,
 }
 
 /// The number of members in each failure detector state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct MemberCounts {
+pub(crate) struct MemberCounts {
     /// Members that reply to probes.
-    pub alive: u64,
+    pub(crate) alive: u64,
     /// Members that missed a probe but can still refute the suspicion.
-    pub suspect: u64,
+    pub(crate) suspect: u64,
     /// Members that did not refute a suspicion in time.
-    pub unreachable: u64,
+    pub(crate) unreachable: u64,
 }
 
 /// The resource usage of the process, as reported by the operating system.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct ProcessStats {
+pub(crate) struct ProcessStats {
     /// Total user and system CPU time, in seconds.
-    pub cpu_seconds: f64,
-    pub resident_bytes: u64,
-    pub threads: u64,
-    pub open_files: u64,
-    pub open_files_max: u64,
+    pub(crate) cpu_seconds: f64,
+    pub(crate) resident_bytes: u64,
+    pub(crate) threads: u64,
+    pub(crate) open_files: u64,
+    pub(crate) open_files_max: u64,
     /// The start time of the process, in Unix seconds.
-    pub start_time: f64,
+    pub(crate) start_time: f64,
 }

@@ -1,13 +1,14 @@
 //! Tests of metric naming conventions and of the rendered page.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_dynamodb_http::{DynamoDbStats, OperationStats};
 use quorate_frontend::{HttpStats, RouteStats};
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_protocol::membership;
-use quorate_protocol::types::{Histogram, NodeId, PartitionId};
+use quorate_protocol::types::{Histogram, Instant, NodeId, PartitionId};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
 use quorate_report::findings::{FindingKind, Severity};
 use quorate_s3::ObjectStats;
@@ -15,7 +16,10 @@ use quorate_shard::{Counters, RequestStats};
 use quorate_storage::StorageStats;
 use quorate_transport::QuicStats;
 
+use super::catalog::MetricSource;
 use super::*;
+use crate::requests::{OperationTotals, TableTotals};
+use crate::shard::status::ShardReport;
 
 /// Every allowed label, with the bound on its values. Each value costs Prometheus one time series.
 const LABELS: &[(&str, &str)] = &[
@@ -70,7 +74,7 @@ fn status() -> NodeStatus {
     }
 }
 
-fn shard() -> ShardStats {
+fn shard() -> ShardReport {
     let mut counters = Counters { gets: 3, puts: 4, ..Counters::default() };
     counters.failures.insert("quorum_not_met", 2);
     counters.expired.insert("merge", 3);
@@ -81,7 +85,7 @@ fn shard() -> ShardStats {
     let mut round_trips = Histogram::default();
     round_trips.record_time(Duration::from_micros(300));
     request_stats.round_trips = vec![Histogram::default(), round_trips];
-    ShardStats {
+    ShardReport {
         links: vec![PeerLinkStats {
             peer: quorate_protocol::view::PeerIndex::new(1),
             stats: quorate_protocol::latency::LinkStats::default(),
@@ -91,8 +95,8 @@ fn shard() -> ShardStats {
         counters,
         request_stats,
         background_share: 0.25,
-        in_sync_ages: vec![(PartitionId::new(7), Some(Duration::from_secs(12)))],
-        ..ShardStats::default()
+        in_sync: vec![(PartitionId::new(7), Some(Instant::default()))],
+        ..ShardReport::default()
     }
 }
 
@@ -100,13 +104,13 @@ fn node_stats() -> NodeStats {
     NodeStats {
         commit: "test",
         status: status(),
-        shards: vec![shard(), shard()],
+        now: Instant::default().after(Duration::from_secs(12)),
+        shards: vec![Arc::new(shard()), Arc::new(shard())],
         tables: Vec::from([("carts", 4), ("", 0)].map(|(name, requests)| {
-            let totals = super::OperationTotals { requests, ..Default::default() };
-            super::TableTotals { api: "", name: name.to_owned(), operations: [totals; 2] }
+            let totals = OperationTotals { requests, ..Default::default() };
+            TableTotals { api: "", name: name.to_owned(), operations: [totals; 2] }
         })),
         node_names: vec!["n1".to_owned(), "n2".to_owned()],
-        moves: vec![("learner", vec!["n2".to_owned()]), ("owner", Vec::new())],
         gossip: membership::GossipCounters { suspicions: 2, ..Default::default() },
         member_counts: MemberCounts { alive: 2, suspect: 0, unreachable: 1 },
         rejected: 9,
@@ -118,7 +122,9 @@ fn node_stats() -> NodeStats {
             "/metrics",
             RouteStats { responses: [0, 5, 0, 0, 0], ..Default::default() },
         )])),
-        watches: WatchStats { active: 11, changes: 12, polls_rejected: 14 },
+        watches: 11,
+        watch_changes: 12,
+        rejected_polls: 14,
         objects: ObjectStats { gc_chunks: 7, ..ObjectStats::default() },
         dynamodb: DynamoDbStats {
             operations: [("GetItem", OperationStats { outcomes: [("ok", 3)].into(), ..Default::default() })].into(),
@@ -222,9 +228,18 @@ fn rendered_metrics_sum_all_shards() {
 }
 
 #[test]
+fn ages_keep_growing_without_new_reports() {
+    let mut stats = node_stats();
+    assert_eq!(stats.in_sync_age(), Some(Duration::from_secs(12)));
+    assert_eq!(stats.oldest_hint(), Duration::ZERO, "the age must stay zero without hints");
+    stats.shards[0] = Arc::new(ShardReport { hints: 1, oldest_hint: Duration::from_secs(9), ..shard() });
+    assert_eq!(stats.oldest_hint(), Duration::from_secs(21));
+}
+
+#[test]
 fn unknown_values_are_omitted_instead_of_zero() {
     let mut unknown = node_stats();
-    unknown.shards[0].in_sync_ages[0].1 = None;
+    Arc::make_mut(&mut unknown.shards[0]).in_sync[0].1 = None;
     let text = render(&unknown);
     assert!(!text.contains("\nquorate_repair_age_seconds "), "{text}");
     assert!(text.contains("\nquorate_partitions_unrepaired 1\n"), "{text}");

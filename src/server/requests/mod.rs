@@ -31,7 +31,7 @@ use self::access_log::AccessLog;
 use self::hot_keys::KeySampler;
 use self::retained::{RecordClass, RetainedRecords};
 use self::table_counts::TableCounts;
-pub use self::table_counts::{OperationTotals, TABLES_MAX, TableTotals};
+pub(crate) use self::table_counts::{OperationTotals, TableTotals};
 use crate::state::NodeShared;
 
 /// The latency from which a request is kept as a slow one, even if `log.slow_requests` is higher.

@@ -13,33 +13,33 @@ use quorate_protocol::wire::ClientInterface;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The number of tables and buckets that have their own labels on one node.
-pub const TABLES_MAX: usize = 64;
+const TABLES_MAX: usize = 64;
 const ESTIMATES: usize = 8_192;
 /// The number of requests after which all estimates are halved, so that they forget tables that were busy once.
 const HALF_LIFE: u32 = 1 << 16;
 
 /// The totals of the reads or the writes of one table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OperationTotals {
+pub(crate) struct OperationTotals {
     /// The number of requests.
-    pub requests: u64,
+    pub(crate) requests: u64,
     /// The number of those that failed or were refused.
-    pub errors: u64,
+    pub(crate) errors: u64,
     /// The size of their bodies and of their responses.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The sum of their latencies.
-    pub time: Duration,
+    pub(crate) time: Duration,
 }
 
 /// The totals of one table or bucket since it got its label.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TableTotals {
+pub(crate) struct TableTotals {
     /// `s3`, `dynamodb`, or empty for a native table.
-    pub api: &'static str,
+    pub(crate) api: &'static str,
     /// The name, or empty for the requests of all tables without a label.
-    pub name: String,
+    pub(crate) name: String,
     /// The totals of reads, and those of writes.
-    pub operations: [OperationTotals; 2],
+    pub(crate) operations: [OperationTotals; 2],
 }
 
 #[derive(Debug)]

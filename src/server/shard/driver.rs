@@ -283,7 +283,7 @@ impl<'db> ShardDriver<'db> {
         let links = self.links.all_link_stats();
         let links =
             links.map(|(peer, stats)| PeerLinkStats { peer, stats, queued_bytes: self.shard.queued_bytes(peer) });
-        let moves = self.shard.moves();
+        let (hints, hint_bytes) = self.shard.hint_usage();
         ShardReport {
             at: now.instant,
             counters: self.shard.counters().clone(),
@@ -303,12 +303,13 @@ impl<'db> ShardDriver<'db> {
             in_flight: self.shard.in_flight(),
             background_share: f64::from(self.shard.background_permille()) / 1_000.0,
             live_bytes: self.shard.usage().bytes,
-            hints: self.shard.hint_usage(),
+            hints,
+            hint_bytes,
             key_hints: self.shard.key_hint_count(),
             oldest_hint: self.shard.oldest_hint_age(now),
             oldest_scrub: self.shard.oldest_scrub_age(now),
             pins: self.shard.pin_stats(),
-            moves,
+            moves: self.shard.moves(),
             has_left: self.shard.has_left(),
             feed: self.shard.feed_stats(now),
             has_feed_readers: self.shard.has_feed_readers(now),

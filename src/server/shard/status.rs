@@ -15,7 +15,7 @@ use quorate_protocol::wire::{OperationCounts, ReplicaHealth, RequestCounts, Shar
 use quorate_shard::{Counters, FeedStats, MoveStatus, PinStats, RequestStats, VerbStats};
 use quorate_storage::ItemCacheStats;
 
-use crate::metrics::{PeerLinkStats, ShardStats, TurnStats};
+use crate::metrics::{PeerLinkStats, TurnStats};
 
 /// The interval at which an active shard publishes a status report, which copies a few kilobytes.
 pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
@@ -62,8 +62,8 @@ pub(crate) struct ShardReport {
     pub(crate) background_share: f64,
     /// The total size of the shard's item records in bytes.
     pub(crate) live_bytes: u64,
-    /// The number of pending hints and their total size in bytes.
-    pub(crate) hints: (u64, u64),
+    pub(crate) hints: u64,
+    pub(crate) hint_bytes: u64,
     pub(crate) key_hints: u64,
     /// The age of the oldest pending hint when the report was created.
     pub(crate) oldest_hint: Duration,
@@ -82,34 +82,6 @@ pub(crate) struct ShardReport {
 }
 
 impl ShardReport {
-    /// Converts a shard's status report to statistics for metrics. Ages are advanced to `now`, and all other values are
-    /// unchanged.
-    pub(crate) fn stats(&self, now: Instant) -> ShardStats {
-        let (hints, hint_bytes) = self.hints;
-        let elapsed = if hints == 0 { Duration::ZERO } else { now.since(self.at) };
-        let age =
-            |(partition, since): &(PartitionId, Option<Instant>)| (*partition, since.map(|since| now.since(since)));
-        ShardStats {
-            counters: self.counters.clone(),
-            request_stats: self.request_stats.clone(),
-            slow_peers: self.slow_peers.clone(),
-            links: self.links.clone(),
-            turns: self.turns,
-            item_cache: self.item_cache,
-            in_flight: self.in_flight as u64,
-            background_share: self.background_share,
-            hints,
-            hint_bytes,
-            key_hints: self.key_hints,
-            waiting_polls: self.feed.waiting_polls as u64,
-            partitions_without_vote: self.partitions_without_vote as u64,
-            oldest_hint: self.oldest_hint + elapsed,
-            oldest_scrub: self.oldest_scrub,
-            pins: self.pins,
-            in_sync_ages: self.in_sync.iter().map(age).collect(),
-        }
-    }
-
     /// Converts a shard's status report to the wire format for live monitoring with `quorate top`.
     pub(crate) fn counts(&self, shard: u16) -> ShardStatsReply {
         let verb = |started: u64, request_stats: &VerbStats| OperationCounts {

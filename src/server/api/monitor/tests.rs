@@ -12,7 +12,6 @@ use quorate_shard::{Counters, RequestStats};
 
 use super::*;
 use crate::clock::Clock;
-use crate::metrics::ShardStats;
 use crate::shard::status::ShardReport;
 
 const NODES: u16 = 3;
@@ -65,7 +64,8 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         in_sync: partitions.map(|p| (PartitionId::new(p), Some(Stopwatch::from_nanos(0)))).collect(),
         in_flight: 1,
         background_share: 1.0,
-        hints: (1, 100),
+        hints: 1,
+        hint_bytes: 100,
         oldest_hint: Duration::from_secs(9),
         ..ShardReport::default()
     }
@@ -140,17 +140,6 @@ fn connected_but_unreachable_members_do_not_make_a_quorum() {
         peers[0].liveness = liveness.to_owned();
         assert_eq!(crate::readiness::check_quorum(&view(), &peers).is_ok(), is_ready, "{liveness}");
     }
-}
-
-#[test]
-fn ages_keep_growing_without_new_reports() {
-    let published = report(0, 1);
-    let later = Stopwatch::from_nanos(0).after(Duration::from_secs(60));
-    let ShardStats { oldest_hint, in_sync_ages, .. } = published.stats(later);
-    assert_eq!(oldest_hint, Duration::from_secs(69));
-    assert!(in_sync_ages.iter().all(|(_, age)| *age == Some(Duration::from_secs(60))));
-    let without = ShardReport { hints: (0, 0), oldest_hint: Duration::ZERO, ..published };
-    assert_eq!(without.stats(later).oldest_hint, Duration::ZERO, "the age must stay zero without hints");
 }
 
 #[test]
