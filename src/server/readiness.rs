@@ -67,6 +67,7 @@ impl Readiness {
         self.is_set_up.store(true, Ordering::Release);
     }
 
+    /// Makes the node fail `/readyz` and close each HTTP connection after its next response. It keeps serving.
     pub(crate) fn start_drain(&self) {
         self.draining.store(true, Ordering::Relaxed);
     }

@@ -194,14 +194,9 @@ impl ControlPlane {
         for number in 0..shared.config.shard_count() {
             let started = ShardThread::start(ShardThreadOptions {
                 number,
-                address: shared.shard_address(number),
                 credentials: current.clone(),
                 secret: secret.clone(),
                 stats: stats.clone(),
-                inboxes: shared.inboxes.clone(),
-                reachability: shared.reachability.clone(),
-                clock: shared.clock,
-                admission: shared.admission.clone(),
                 shared: shared.clone(),
             });
             shards.push(started.map_err(|cause| match shared.config.shard_count() {
@@ -212,13 +207,12 @@ impl ControlPlane {
         let accept_policy = start_accept_policy(&shared, stats);
         spawn_transient(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
         spawn_permanent(reloader.run(current.clone(), shared.clone()));
-        let rate_limiter = RateLimiter::default();
         let cx = ControlContext {
             shared: shared.clone(),
             endpoint,
             credentials: current,
             accept_policy,
-            rate_limiter,
+            rate_limiter: RateLimiter::default(),
             data_handler: Arc::default(),
             commands,
         };

@@ -29,7 +29,6 @@ use crate::cluster::reach::check_advertised;
 use crate::cluster::rpc::{COMMAND_QUEUE_MAX, ControlCommand};
 use crate::health::HealthCheck;
 use crate::node::bootstrap::{Bootstrap, SPEC_RECORD};
-use crate::node::cert_reload::CertReloadHandle;
 use crate::node::disk_space::map_disk_full;
 use crate::node::fd_limits::{FdLimits, map_fd_exhaustion};
 use crate::node::startup_phase::NodePhase;
@@ -161,27 +160,11 @@ impl Node {
         reply_rx.blocking_recv().ok()
     }
 
-    /// Makes the node fail `/readyz` and close each HTTP connection after its next response. It keeps serving.
-    pub(crate) fn start_drain(&self) {
-        self.shared.readiness.start_drain();
-    }
-
     /// Starts a graceful shutdown without waiting for it. Requests in flight are allowed to finish.
     pub fn stop(&self) {
         if self.stop.send(true).is_err() {
             tracing::debug!("the node has already stopped");
         }
-    }
-
-    /// Returns the handle that triggers a reload of the node's certificate files.
-    pub(crate) fn cert_reload(&self) -> Arc<CertReloadHandle> {
-        self.shared.cert_reload.clone()
-    }
-
-    /// Returns a callback that sets the threshold of the slow-request log.
-    pub(crate) fn slow_log_setter(&self) -> impl Fn(Option<Duration>) + 'static {
-        let shared = self.shared.clone();
-        move |threshold| shared.requests.set_slow_threshold(threshold)
     }
 
     /// Returns whether the node has stopped, for any reason.
@@ -222,12 +205,9 @@ fn control_thread(
         let data_dir = options.config.data_dir.clone();
         let map_error = |error| map_disk_full(map_fd_exhaustion(error), &data_dir);
         let mut control = ControlPlane::open(options, fd_limits, commands).map_err(map_error)?;
-        match control.start().await {
-            Ok(()) => {}
-            Err(error) => {
-                control.shutdown().await.map_err(map_error)?;
-                return Err(map_error(error));
-            }
+        if let Err(error) = control.start().await {
+            control.shutdown().await.map_err(map_error)?;
+            return Err(map_error(error));
         }
         if started.send(control.shared.clone()).is_err() {
             tracing::debug!("the caller stopped waiting for the node to start");

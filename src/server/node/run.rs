@@ -6,9 +6,10 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::reload::ConfigReloader;
+use super::startup_phase::NodePhase;
 use super::{Node, NodeError, NodeOptions};
 use crate::audit::{Action, record_local};
-use crate::systemd::supervisor::Supervisor;
+use crate::systemd::supervisor::{Supervisor, SupervisorEvent};
 
 /// The interval at which the main thread checks whether the node has stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -61,7 +62,7 @@ pub fn run(
         result => result,
     };
     if let Err(error) = &result {
-        supervisor.failed(error);
+        supervisor.send(SupervisorEvent::Failed(error.to_string()));
     }
     supervisor.shutdown();
     result
@@ -91,26 +92,26 @@ fn run_supervised(
         return node.join();
     }
     let Signals { runtime, stop, hangup } = signals;
-    let cert_reload = node.cert_reload();
+    let cert_reload = node.shared.cert_reload.clone();
     // The certificate reloader runs asynchronously and logs its own result.
     reloader.subscribe("certificates", &[], move |_| {
         cert_reload.trigger();
         Ok(None)
     });
     let mut threshold = slow_requests;
-    let set_threshold = node.slow_log_setter();
+    let shared = node.shared.clone();
     reloader.subscribe("slow requests", &["log.slow_requests"], move |config| {
         let wanted = config.log.slow_requests;
         if wanted == threshold {
             return Ok(None);
         }
-        set_threshold(wanted);
+        shared.requests.set_slow_threshold(wanted);
         threshold = wanted;
         let describe = |time: Duration| format!("threshold set to {}", humantime::format_duration(time));
         Ok(Some(wanted.map_or_else(|| "logging disabled".to_owned(), describe)))
     });
     ready(&node);
-    supervisor.ready(node.shared.health.clone());
+    supervisor.send(SupervisorEvent::Ready(node.shared.health.clone()));
     loop {
         let reload = runtime.block_on(async {
             tokio::select! {
@@ -121,15 +122,15 @@ fn run_supervised(
         if !reload {
             break;
         }
-        supervisor.reloading();
+        supervisor.send(SupervisorEvent::Reloading);
         let audit = |change: &str, outcome| record_local(&node.shared, Action::new("config.reload", change), outcome);
-        supervisor.reloaded(reloader.reload(audit));
+        supervisor.send(SupervisorEvent::Reloaded(reloader.reload(audit)));
     }
     if !stop.has_arrived {
         return node.join();
     }
-    supervisor.stopping();
-    node.start_drain();
+    supervisor.send(SupervisorEvent::Phase(NodePhase::Stopping));
+    node.shared.readiness.start_drain();
     // A second signal ends the drain early.
     runtime.block_on(async { tokio::time::timeout(drain_time, stop.wait(|| node.is_finished())).await.unwrap_or(()) });
     node.stop();

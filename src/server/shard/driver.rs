@@ -124,12 +124,10 @@ impl<'db> ShardDriver<'db> {
         shard: Shard,
         storage: ShardStorage<'db>,
         number: usize,
-        inboxes: Vec<Arc<Inbox>>,
         links: ShardLinks,
-        clock: Clock,
         node: &Arc<NodeShared>,
     ) -> Self {
-        let inbox = inboxes.get(number).cloned().expect("a node has an inbox per shard");
+        let inbox = node.inboxes.get(number).cloned().expect("a node has an inbox per shard");
         Self {
             storage_stats: node.storage_stats.clone(),
             queue: FairQueue::new(shard.request_bytes_max()),
@@ -139,9 +137,9 @@ impl<'db> ShardDriver<'db> {
             storage,
             number,
             inbox,
-            inboxes,
+            inboxes: node.inboxes.clone(),
             links,
-            clock,
+            clock: node.clock,
             sources: Slab::new(),
             acks: AckBatch::default(),
             sequence: 0,
@@ -149,7 +147,7 @@ impl<'db> ShardDriver<'db> {
             stop_at: None,
             turns: TurnStats::default(),
             reporter: Reporter::new(node.clone()),
-            turn_at: clock.instant(),
+            turn_at: node.clock.instant(),
             outputs: Vec::new(),
             published_at: Instant::default(),
             published_conditions: [false; 3],

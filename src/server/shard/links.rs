@@ -21,7 +21,6 @@ use quorate_transport::{
 };
 
 use super::inbox::{Inbox, ShardInput};
-use super::reachability::Reachability;
 use crate::state::NodeShared;
 
 /// The QUIC endpoint, credentials and input queue that all of a shard's outgoing connections to peers share.
@@ -34,7 +33,6 @@ pub(crate) struct LinkContext {
     pub(crate) inbox: Arc<Inbox>,
     /// The index of the local shard that owns the outgoing connections.
     pub(crate) shard: usize,
-    pub(crate) reachability: Arc<Reachability>,
 }
 
 /// The reconnecting QUIC connections from one local shard to the shards of one peer.
@@ -91,7 +89,7 @@ impl ShardLinks {
             match self.peers.get_mut(index) {
                 Some(peer) if !view.registry.is_member(*id) => {
                     std::mem::take(&mut peer.links).values().for_each(Link::stop);
-                    self.cx.reachability.set_links(*id, self.cx.shard, Vec::new());
+                    self.cx.shared.reachability.set_links(*id, self.cx.shard, Vec::new());
                 }
                 Some(_) => {}
                 None => self.peers.push(PeerLinks {
@@ -126,10 +124,10 @@ impl ShardLinks {
                 None => drop(state.links.insert(shard, start_link(&cx, state.id, address, peer, shard))),
             }
         }
-        cx.reachability.set_links(state.id, cx.shard, state.links.values().cloned().collect());
+        cx.shared.reachability.set_links(state.id, cx.shard, state.links.values().cloned().collect());
         // The remaining links may have reconnected already, and then report nothing more.
         let now_up = state.is_up();
-        cx.reachability.set(state.id, cx.shard, now_up);
+        cx.shared.reachability.set(state.id, cx.shard, now_up);
         (std::mem::replace(&mut state.was_up, now_up) != now_up).then_some(now_up)
     }
 
@@ -154,7 +152,7 @@ impl ShardLinks {
         // Report every disconnect, even if the link is already up again, because frames in flight were lost.
         let changed = now_up != state.was_up || (!up && !now_up);
         state.was_up = now_up;
-        self.cx.reachability.set(state.id, self.cx.shard, now_up);
+        self.cx.shared.reachability.set(state.id, self.cx.shard, now_up);
         changed.then_some(now_up)
     }
 

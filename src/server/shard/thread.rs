@@ -27,12 +27,9 @@ use super::driver::{ShardDriver, ShardExit};
 use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::{LinkContext, ShardLinks};
 use super::poll_guard::poll_guard;
-use super::reachability::Reachability;
 use super::reporter::{Origin, QuicClient, RequestSummary};
 use crate::audit;
-use crate::clock::Clock;
 use crate::limits::accept::{AcceptPolicy, Acceptor, SessionHandler};
-use crate::limits::admission::Admission;
 use crate::quota::QuotaAdmission;
 use crate::state::NodeShared;
 
@@ -40,14 +37,9 @@ use crate::state::NodeShared;
 #[derive(Debug)]
 pub(crate) struct ShardThreadOptions {
     pub(crate) number: u16,
-    pub(crate) address: SocketAddr,
     pub(crate) credentials: ReloadableCredentials,
     pub(crate) secret: NodeSecret,
     pub(crate) stats: Arc<TransportStats>,
-    pub(crate) inboxes: Vec<Arc<Inbox>>,
-    pub(crate) reachability: Arc<Reachability>,
-    pub(crate) clock: Clock,
-    pub(crate) admission: Admission,
     pub(crate) shared: Arc<NodeShared>,
 }
 
@@ -121,7 +113,7 @@ fn run(
         let crypto = quic_server_config(&options.credentials.current())
             .expect("credentials are validated for TLS when they are loaded");
         let config = server_config(crypto, ConnectionPurpose::Data);
-        let endpoint = match bind(options.address, Some(config), Some(&options.secret)) {
+        let endpoint = match bind(options.shared.shard_address(options.number), Some(config), Some(&options.secret)) {
             Ok(endpoint) => endpoint,
             Err(error) => {
                 drop(bound.send(Err(error)));
@@ -164,10 +156,10 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
     };
     // The chunk directory may lack files, and no exchange would notice.
     if accept_loss {
-        shard.scrub(options.clock.now());
+        shard.scrub(options.shared.clock.now());
     }
     let number = usize::from(options.number);
-    let inbox = options.inboxes.get(number).cloned().expect("a node has an inbox per shard");
+    let inbox = options.shared.inboxes.get(number).cloned().expect("a node has an inbox per shard");
     let cx = LinkContext {
         endpoint: endpoint.clone(),
         credentials: options.credentials.clone(),
@@ -175,21 +167,17 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
         stats: options.stats.clone(),
         inbox: inbox.clone(),
         shard: number,
-        reachability: options.reachability.clone(),
     };
     let acceptor = Acceptor::new(endpoint, ConnectionPurpose::Data, accept_policy);
     let handler = ShardSessionHandler {
         inbox,
         stats: options.stats.clone(),
-        admission: options.admission.clone(),
         shared: options.shared.clone(),
-        clock: options.clock,
         credentials: options.credentials.clone(),
     };
     let accepting = spawn_permanent(acceptor.run(handler.clone()));
     let links = ShardLinks::new(cx, &view);
-    let driver =
-        ShardDriver::new(shard, storage, number, options.inboxes.clone(), links, options.clock, &options.shared);
+    let driver = ShardDriver::new(shard, storage, number, links, &options.shared);
     drop(ready.send(Ok(handler)));
     let exit = Box::pin(driver.run()).await;
     accepting.abort();
@@ -214,9 +202,7 @@ pub(crate) async fn reload_server_config(
 pub(crate) struct ShardSessionHandler {
     inbox: Arc<Inbox>,
     stats: Arc<TransportStats>,
-    admission: Admission,
     shared: Arc<NodeShared>,
-    clock: Clock,
     credentials: ReloadableCredentials,
 }
 
@@ -235,8 +221,9 @@ impl SessionHandler for ShardSessionHandler {
         if let Err(mismatch) = self.shared.format_gate.admit(session.peer(), ConnectionPurpose::Data) {
             return mismatch.into();
         }
-        let admission = self.admission.for_role(&session.peer().identity().role);
-        let Self { inbox, stats, clock, credentials, shared, .. } = self;
+        let admission = self.shared.admission.for_role(&session.peer().identity().role);
+        let Self { inbox, stats, credentials, shared } = self;
+        let clock = shared.clock;
         let gate = Some(inbox.gate());
         let identity = ClientIdentity::Principal(session.peer().identity().role.clone());
         let client = Arc::new(QuicClient { identity, address: session.peer().connection().remote_address().ip() });

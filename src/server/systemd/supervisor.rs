@@ -30,9 +30,9 @@ const ROUNDS_PER_TIMEOUT: u32 = 4;
 
 /// A node lifecycle event to report to systemd.
 #[derive(Debug)]
-enum SupervisorEvent {
+pub(crate) enum SupervisorEvent {
     Phase(NodePhase),
-    /// The node has started, and the watchdog pings begin.
+    /// The node has started, even if it is not a member yet, and the watchdog pings begin.
     Ready(Arc<SharedHealth>),
     /// A stop was requested before the node had started.
     StartCanceled,
@@ -79,38 +79,13 @@ impl Supervisor {
         }
     }
 
-    /// Notifies systemd that the node has started, even if it is not a member yet, and begins the watchdog pings.
-    pub(crate) fn ready(&self, health: Arc<SharedHealth>) {
-        self.send(SupervisorEvent::Ready(health));
-    }
-
     /// Notifies systemd that the node is stopping before it has served.
     pub(crate) fn start_canceled(&self) {
         self.send(SupervisorEvent::StartCanceled);
-        self.stopping();
-    }
-
-    /// Notifies systemd that a configuration reload has begun.
-    pub(crate) fn reloading(&self) {
-        self.send(SupervisorEvent::Reloading);
-    }
-
-    /// Notifies systemd that a configuration reload has finished, with `report` as the status.
-    pub(crate) fn reloaded(&self, report: String) {
-        self.send(SupervisorEvent::Reloaded(report));
-    }
-
-    /// Notifies systemd that the node is shutting down.
-    pub(crate) fn stopping(&self) {
         self.send(SupervisorEvent::Phase(NodePhase::Stopping));
     }
 
-    /// Reports a fatal error as the systemd status message.
-    pub(crate) fn failed(&self, reason: &dyn std::error::Error) {
-        self.send(SupervisorEvent::Failed(reason.to_string()));
-    }
-
-    fn send(&self, event: SupervisorEvent) {
+    pub(crate) fn send(&self, event: SupervisorEvent) {
         if let Some(events) = &self.events {
             // The receiving thread runs until this sender is dropped.
             drop(events.send(event));
