@@ -12,7 +12,7 @@ use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::merkle::Usage;
-use quorate_protocol::ring::{ClusterMetadata, Member, ReplicaRole};
+use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, ReplicaRole};
 use quorate_protocol::settings::{NodeSettings, Setting};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, HostPort, NodeId};
@@ -279,6 +279,16 @@ impl NodeShared {
         self.view.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Returns the ID of the current layout, or the default one if this node has not joined a cluster yet.
+    pub(crate) fn layout_id(&self) -> LayoutId {
+        self.view().map(|view| view.layout.id()).unwrap_or_default()
+    }
+
+    /// Queues an input for every shard.
+    pub(crate) fn notify_shards(&self, input: impl Fn() -> ShardInput) {
+        self.inboxes.iter().for_each(|inbox| inbox.push(input()));
+    }
+
     pub(crate) fn set_view(&self, view: Arc<View>) {
         self.value_bytes_max.store(view.value_bytes_max, Ordering::Relaxed);
         *self.view.write().unwrap_or_else(PoisonError::into_inner) = Some(view);
@@ -311,9 +321,7 @@ impl NodeShared {
         let Some(view) = self.view() else { return };
         let next = Arc::new(change(&view));
         self.set_view(next.clone());
-        for inbox in &self.inboxes {
-            inbox.push(ShardInput::View(next.clone()));
-        }
+        self.notify_shards(|| ShardInput::View(next.clone()));
     }
 
     pub(crate) fn verification(&self) -> Verification {
@@ -324,9 +332,7 @@ impl NodeShared {
     /// quorums, and notifies all shards.
     pub(crate) fn set_verification(&self, verification: Verification) {
         *self.verification.lock().unwrap_or_else(PoisonError::into_inner) = verification;
-        for inbox in &self.inboxes {
-            inbox.push(ShardInput::Verification(verification));
-        }
+        self.notify_shards(|| ShardInput::Verification(verification));
     }
 
     /// Publishes the errors of the latest lookups for status reports, and logs the new ones.
@@ -364,7 +370,7 @@ impl NodeShared {
         let DiskMeasurement { level, space, .. } = monitor.measure();
         let is_plentiful = level.max(before.level) == DiskLevel::Normal && space.is_ample() && before.space.is_ample();
         if self.view().is_some() && !is_plentiful {
-            self.inboxes.iter().for_each(|inbox| inbox.push(input(level, space)));
+            self.notify_shards(|| input(level, space));
         }
         space
     }
@@ -404,9 +410,7 @@ impl NodeShared {
             link.on_inbound_ip(peer.address().ip());
             link.on_inbound_session(peer.hello().process_id());
             link.on_inbound_certificate(peer);
-            for inbox in &self.inboxes {
-                inbox.push(ShardInput::PeerConnected(peer.clone()));
-            }
+            self.notify_shards(|| ShardInput::PeerConnected(peer.clone()));
         }
     }
 
@@ -680,7 +684,6 @@ impl NodeShared {
 
     /// Returns the size, replica role and rebalancing state of each partition on this node.
     pub(crate) fn moves(&self) -> NodeMoves {
-        let layout = self.view().map(|view| view.layout.id()).unwrap_or_default();
         let sizes: BTreeMap<_, _> = self.storage_stats.snapshot().partitions.into_iter().collect();
         let mut replicas = Vec::new();
         for (_, report) in self.cached_reports() {
@@ -705,7 +708,7 @@ impl NodeShared {
             }));
         }
         replicas.sort_by_key(|replica| replica.partition);
-        NodeMoves { layout, copies: replicas }
+        NodeMoves { layout: self.layout_id(), copies: replicas }
     }
 
     /// Returns the latest published statistics of each shard.

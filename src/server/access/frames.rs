@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_frontend::spawn;
 use quorate_model::objects::require_known;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource, TableOperation};
@@ -19,7 +18,7 @@ use quorate_transport::{FrameSender, Peer, failure_frame};
 use tokio::sync::oneshot;
 
 use super::AccessControl;
-use crate::shard::driver::send_reply;
+use crate::shard::driver::map_reply;
 
 /// Rejects an update that would store a value on which every later backup fails. A delete is allowed.
 fn reject_unknown_item(frame: &Frame) -> Result<(), Failure> {
@@ -125,12 +124,13 @@ impl AccessControl {
     /// DynamoDB API. Leaving the item out would make a backup incomplete without any error. Denying every scan would
     /// stop the backups of clusters that do not use that API.
     pub(crate) fn scan_guard(self: &Arc<Self>, peer: &Peer, sender: &FrameSender) -> oneshot::Sender<Frame> {
-        self.reply_filter(peer, sender, |access, peer, reply| {
-            let role = &peer.identity().role;
+        let access = self.clone();
+        let role = peer.identity().role.clone();
+        map_reply(sender, move |reply| {
             let is_harmless = |page: ScanReply| !page.items.iter().any(|item| is_dynamodb_key(&item.key));
             if reply.kind() == Some(Kind::ScanReply)
                 && !ScanReply::decode(reply.body.clone()).is_ok_and(is_harmless)
-                && let Err(failure) = access.authorize(role, Resource::ALL_DYNAMODB, AccessLevel::Read)
+                && let Err(failure) = access.authorize(&role, Resource::ALL_DYNAMODB, AccessLevel::Read)
             {
                 return failure_frame(reply.header.correlation, &failure);
             }
@@ -140,35 +140,17 @@ impl AccessControl {
 
     /// Returns a channel that passes a shard's `UsageReply` on to `peer`, with only the tables that `peer` may read.
     pub(crate) fn usage_filter(self: &Arc<Self>, peer: &Peer, sender: &FrameSender) -> oneshot::Sender<Frame> {
-        self.reply_filter(peer, sender, |access, peer, mut reply| {
-            let role = &peer.identity().role;
+        let access = self.clone();
+        let role = peer.identity().role.clone();
+        map_reply(sender, move |mut reply| {
             if reply.kind() == Some(Kind::UsageReply) {
                 let mut usage = decode_usage_reply(&reply.body).expect("a local shard encoded the reply");
                 usage.retain(|table| {
-                    access.allows(role, table.map_or(Resource::Everything, Resource::table), AccessLevel::Read)
+                    access.allows(&role, table.map_or(Resource::Everything, Resource::table), AccessLevel::Read)
                 });
                 reply.body = usage.to_record().into();
             }
             reply.to_bytes()
         })
-    }
-
-    /// Returns a channel that sends `peer` the encoded frame that `filter` makes of a shard's reply.
-    fn reply_filter(
-        self: &Arc<Self>,
-        peer: &Peer,
-        sender: &FrameSender,
-        filter: fn(&Self, &Peer, Frame) -> Bytes,
-    ) -> oneshot::Sender<Frame> {
-        let access = self.clone();
-        let peer = peer.clone();
-        let sender = sender.clone();
-        let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
-        spawn(async move {
-            if let Ok(reply) = reply_rx.await {
-                send_reply(&sender, filter(&access, &peer, reply));
-            }
-        });
-        reply_tx
     }
 }

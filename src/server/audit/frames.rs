@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_frontend::spawn;
 use quorate_model::objects::BucketConfig;
 use quorate_pki::Role;
 use quorate_protocol::access::{Resource, TableOperation};
@@ -13,7 +12,7 @@ use quorate_transport::{FrameSender, Peer};
 use tokio::sync::oneshot;
 
 use super::{Action, AuditOutcome, PendingActions, describe};
-use crate::shard::driver::send_reply;
+use crate::shard::driver::map_reply;
 use crate::state::NodeShared;
 
 /// The largest control request that is decoded for a sender other than an administrator, which bounds the cost of a
@@ -215,10 +214,8 @@ fn catalog_actions(frame: &Frame) -> Option<Vec<Action>> {
 }
 
 /// Returns a channel that records the outcome in a shard's reply to an `Update`, and passes the reply on to `sender`.
-pub(crate) fn update_recorder(pending: PendingActions, sender: FrameSender) -> oneshot::Sender<Frame> {
-    let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
-    spawn(async move {
-        let Ok(reply) = reply_rx.await else { return };
+pub(crate) fn update_recorder(pending: PendingActions, sender: &FrameSender) -> oneshot::Sender<Frame> {
+    map_reply(sender, move |reply| {
         if reply.kind() == Some(Kind::UpdateReply) {
             match UpdateReply::decode(reply.body.clone()) {
                 Ok(UpdateReply::Decided(decision)) if decision.outcome.is_applied() => {
@@ -230,7 +227,6 @@ pub(crate) fn update_recorder(pending: PendingActions, sender: FrameSender) -> o
         } else if let Ok(failure) = decode_control(&reply.body, "error") {
             pending.fail(&failure);
         }
-        send_reply(&sender, reply.to_bytes());
-    });
-    reply_tx
+        reply.to_bytes()
+    })
 }

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{NodeId, WallTime};
-use quorate_protocol::wire::{Frame, Header, Kind};
-use quorate_transport::{Link, StreamClass};
+use quorate_protocol::wire::{Frame, Kind};
 
+use super::gossip::send_request;
 use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
@@ -21,16 +20,12 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 const CORRELATION: u64 = 3;
 
 /// Requests a member's wall-clock time.
-pub(crate) fn send_ping(shared: &NodeShared, node: NodeId, link: &Link) {
+pub(crate) fn send_ping(shared: &NodeShared, node: NodeId) {
     if is_former_member(shared, node) {
         return;
     }
     shared.peer_clocks.record_ping(node, shared.clock.instant());
-    let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
-    let frame = Frame::new(Header::new(Kind::Ping, CORRELATION, 5_000, layout), Bytes::new()).to_bytes();
-    if let Err(error) = link.send(StreamClass::Normal, frame) {
-        tracing::debug!(member = %node, %error, "failed to send a clock ping");
-    }
+    send_request(shared, node, (Kind::Ping, CORRELATION), Bytes::new());
 }
 
 /// Records the wall-clock time in a member's reply to a ping.
@@ -38,17 +33,11 @@ pub(crate) fn handle_pong(shared: &NodeShared, node: NodeId, frame: &Frame) {
     let Ok(wall_time) = <[u8; 8]>::try_from(frame.body.as_ref()) else { return };
     let wall_time = WallTime::from_millis(u64::from_be_bytes(wall_time));
     let Some(bounds) = shared.peer_clocks.record_pong(node, wall_time, shared.clock.instant()) else { return };
-    publish_bounds(shared, bounds);
+    shared.notify_shards(|| ShardInput::ClockBounds(bounds));
 }
 
 fn is_former_member(shared: &NodeShared, node: NodeId) -> bool {
     shared.view().is_some_and(|view| view.roster.member(node).is_none() || view.registry.removal(node).is_some())
-}
-
-fn publish_bounds(shared: &NodeShared, bounds: ClockBounds) {
-    for inbox in &shared.inboxes {
-        inbox.push(ShardInput::ClockBounds(bounds));
-    }
 }
 
 /// Polls the clocks of all members periodically, and logs when this node's clock skew crosses the limit.
@@ -58,10 +47,9 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
     loop {
         ticker.tick().await;
         if let Some(bounds) = shared.peer_clocks.retain(|node| !is_former_member(&shared, node)) {
-            publish_bounds(&shared, bounds);
+            shared.notify_shards(|| ShardInput::ClockBounds(bounds));
         }
-        let links: Vec<_> = shared.links().iter().map(|(node, link)| (*node, link.clone())).collect();
-        links.iter().filter(|(_, link)| link.is_up()).for_each(|(node, link)| send_ping(&shared, *node, link));
+        shared.links().iter().filter(|(_, link)| link.is_up()).for_each(|(node, _)| send_ping(&shared, *node));
         let offset_ms = shared.peer_clocks.excessive_offset_ms(shared.clock.now());
         let is_skewed = offset_ms.is_some();
         if let Some(offset_ms) = offset_ms.filter(|_| !was_skewed) {

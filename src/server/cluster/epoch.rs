@@ -7,11 +7,11 @@ use bytes::Bytes;
 use quorate_protocol::epoch::{
     DiskStatus, EpochOutput, EpochRecordKind, EpochRecords, EpochTracker, UnverifiedReason, Verification,
 };
-use quorate_protocol::types::{Instant, NodeId};
-use quorate_protocol::wire::{EpochCheck, Frame, Header, Kind, encode_control};
+use quorate_protocol::types::Instant;
+use quorate_protocol::wire::{Kind, encode_control};
 use quorate_storage::{BootInfo, MetaError, Store};
-use quorate_transport::StreamClass;
 
+use super::gossip::send_request;
 use crate::error::NodeError;
 use crate::state::NodeShared;
 
@@ -92,7 +92,8 @@ pub(crate) async fn handle_outputs(
             EpochOutput::Persist(record, bytes) => pending.push((record_name(record), bytes)),
             EpochOutput::SendCheck(node, check) => {
                 persist_records(store, std::mem::take(&mut pending)).await?;
-                send_epoch_check(shared, node, &check);
+                // The tracker resends an unanswered check.
+                send_request(shared, node, (Kind::EpochCheck, 1), encode_control(&check));
             }
             EpochOutput::SetVerification(verification, reason) => {
                 persist_records(store, std::mem::take(&mut pending)).await?;
@@ -124,16 +125,5 @@ fn log_verification(verification: Verification, reason: Option<&UnverifiedReason
         }
         (Verification::Verified, None) => tracing::info!("this node is verified and counts toward read quorums"),
         (_, None) => {}
-    }
-}
-
-/// Sends this node's disk write progress to a member, which compares it with the progress seen earlier to detect a disk
-/// rollback. The rollback detector resends unanswered requests.
-fn send_epoch_check(shared: &NodeShared, node: NodeId, check: &EpochCheck) {
-    let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
-    let frame = Frame::new(Header::new(Kind::EpochCheck, 1, 5_000, layout), encode_control(check)).to_bytes();
-    let link = shared.links().get(&node).cloned();
-    if let Some(Err(error)) = link.map(|link| link.send(StreamClass::Normal, frame)) {
-        tracing::debug!(member = %node, %error, "failed to send a disk epoch check");
     }
 }

@@ -60,7 +60,7 @@ pub(crate) fn send_metadata(shared: &NodeShared, member: NodeId) {
 /// Sends a frame on the gossip connection to a member, or drops the frame if the connection is down. The caller resends
 /// it as needed.
 pub(crate) fn send_request(shared: &NodeShared, from: NodeId, (kind, correlation): (Kind, u64), body: Bytes) {
-    let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
+    let layout = shared.layout_id();
     let frame = Frame::new(Header::new(kind, correlation, 5_000, layout), body).to_bytes();
     let link = shared.links().get(&from).cloned();
     if let Some(Err(error)) = link.map(|link| link.send(StreamClass::Normal, frame)) {
@@ -79,7 +79,5 @@ fn handle_state_change(shared: &NodeShared, node: NodeId, state: MemberState) {
     }
     let Some(peer) = shared.view().and_then(|view| view.peer_of(node)) else { return };
     let reachable = state != MemberState::Unreachable;
-    for inbox in &shared.inboxes {
-        inbox.push(ShardInput::Reachable { peer, reachable });
-    }
+    shared.notify_shards(|| ShardInput::Reachable { peer, reachable });
 }

@@ -63,7 +63,7 @@ impl MemberQueries {
 
 /// Returns the reply of `node`, which may be this node, or a description of the failure.
 pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) -> Result<Frame, String> {
-    let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
+    let layout = shared.layout_id();
     let frame = |kind, correlation, body| Frame::new(Header::new(kind, correlation, TIMEOUT_MS, layout), body);
     let reply = if node == shared.node {
         match query {

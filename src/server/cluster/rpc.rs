@@ -205,7 +205,7 @@ impl Responder {
             (Some(pending), Err(failure)) => pending.fail(failure),
         }
         let (kind, body) = reply.unwrap_or_else(|failure| (Kind::Error, encode_control(&failure)));
-        let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
+        let layout = shared.layout_id();
         send_reply(&self.sender, Frame::new(Header::new(kind, self.correlation, 0, layout), body).to_bytes());
     }
 }
@@ -246,12 +246,12 @@ impl ControlHandler {
                 Ok(None)
             }
             Some(Kind::Tables) => {
-                let view = shared.view().ok_or_else(Failure::uninitialized)?;
+                let view = shared.require_view()?;
                 Ok(Some((Kind::TablesReply, shared.access.visible_tables(peer, view.tables()))))
             }
             Some(Kind::ChangeTable) => self.handle_change_table(peer, frame, responder).map(|()| None),
             Some(Kind::View) => {
-                let view = shared.view().ok_or_else(Failure::uninitialized)?;
+                let view = shared.require_view()?;
                 let revoked =
                     crate::node::revocation::revoked_nodes(&view, &shared.access.policy(), &self.0.credentials);
                 let reply = ViewWithLayout { view: view.to_reply(), layout: view.layout.to_record(), revoked };
@@ -373,7 +373,7 @@ impl ControlHandler {
 
     fn handle_compact(&self, frame: &Frame) -> Result<Bytes, Failure> {
         let shared = &self.0.shared;
-        shared.view().ok_or_else(Failure::uninitialized)?;
+        shared.require_view()?;
         let request: CompactRequest = decode_control(&frame.body, "compact").map_err(bad_input)?;
         if request == CompactRequest::Start {
             shared.compaction.start();
@@ -395,11 +395,11 @@ impl ControlHandler {
 
     fn handle_accept_loss(&self, responder: &mut Responder) -> Result<(), Failure> {
         let shared = self.0.shared.clone();
-        shared.view().ok_or_else(Failure::uninitialized)?;
+        shared.require_view()?;
         let health = shared.replica_health();
         // An administrator who gives up single items has not confirmed the sources of a quarantine.
         let ends_quarantine = !health.has_lost_items() || !health.majority_losses.is_empty();
-        shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::AcceptLoss));
+        shared.notify_shards(|| ShardInput::AcceptLoss);
         let responder = responder.defer();
         let commands = self.0.commands.clone();
         spawn(async move {
@@ -444,11 +444,7 @@ impl ControlHandler {
         let request = decode_control(&frame.body, "reachability check").map_err(bad_input)?;
         super::reach::validate(&request).map_err(bad_input)?;
         let cx = self.0.clone();
-        let responder = responder.defer();
-        spawn(async move {
-            let unreachable = super::reach::check(&cx, &request).await;
-            responder.send(&cx.shared, Ok((Kind::ReachReply, encode_control(&unreachable))));
-        });
+        self.reply_later(responder, Kind::ReachReply, async move { Ok(super::reach::check(&cx, &request).await) });
         Ok(())
     }
 
@@ -647,10 +643,7 @@ impl LinkOwner for ControlLink {
             inbox.push(ShardInput::Ports { peer: self.peer, ports, mesh, process: hello.process_id() });
         }
         super::seeds::send_address_unless_connected(&self.cx, remote);
-        let link = self.cx.shared.links().get(&self.node).cloned();
-        if let Some(link) = &link {
-            super::clock_skew::send_ping(&self.cx.shared, self.node, link);
-        }
+        super::clock_skew::send_ping(&self.cx.shared, self.node);
         drop(self.cx.commands.try_send(ControlCommand::LinkUp(self.node)));
         self.links_changed();
     }

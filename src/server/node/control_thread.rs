@@ -462,9 +462,7 @@ impl ControlPlane {
         }
         audit::writer::flush(&self.shared).await;
         let persisted = self.persist_serials().await;
-        for inbox in &self.shared.inboxes {
-            inbox.push(ShardInput::Stop(STOP_TIMEOUT));
-        }
+        self.shared.notify_shards(|| ShardInput::Stop(STOP_TIMEOUT));
         let shards = std::mem::take(&mut self.shards);
         let exits = tokio::task::spawn_blocking(|| shards.into_iter().map(ShardThread::join).collect::<Vec<_>>());
         let exits = exits.await.map_err(|_| NodeError::Panicked)?;

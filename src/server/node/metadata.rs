@@ -293,7 +293,7 @@ impl ControlPlane {
         }
         // This is repeated, because the shards of a restarted node do not know it.
         if self.feed_closed_at.is_some() {
-            self.shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::CloseFeed));
+            self.shared.notify_shards(|| ShardInput::CloseFeed);
         }
         Ok(false)
     }

@@ -91,7 +91,7 @@ impl ControlPlane {
                 PurgeOutput::Persist(record) => persist_records(store, vec![(PURGE_RECORD, record)]).await?,
                 PurgeOutput::Apply(state) => {
                     tracing::debug!(?state, "purge state changed");
-                    shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::PurgeState(state)));
+                    shared.notify_shards(|| ShardInput::PurgeState(state));
                 }
                 PurgeOutput::Send(member, gossip) => {
                     send_request(shared, member, (Kind::PurgeGossip, 0), encode_control(&gossip));

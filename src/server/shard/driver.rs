@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_frontend::ShardReply;
+use quorate_frontend::{ShardReply, spawn};
 use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
@@ -27,6 +27,7 @@ use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState, deadline_of
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage, SharedStats};
 use quorate_transport::{FrameSender, MemoryBudget, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
 use slab::Slab;
+use tokio::sync::oneshot;
 use tokio::time::Sleep;
 
 use super::ack_batch::AckBatch;
@@ -581,6 +582,21 @@ fn charge_reply(
 /// Queues a reply on the requester's stream. If it does not fit, tries to send a short error instead.
 pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
     send_reply_within(sender, bytes, None);
+}
+
+/// Returns a channel for a shard's reply, which is sent on as the encoded frame that `map` makes of it.
+pub(crate) fn map_reply(
+    sender: &FrameSender,
+    map: impl FnOnce(Frame) -> Bytes + Send + 'static,
+) -> oneshot::Sender<Frame> {
+    let sender = sender.clone();
+    let (reply_tx, reply_rx) = oneshot::channel();
+    spawn(async move {
+        if let Ok(reply) = reply_rx.await {
+            send_reply(&sender, map(reply));
+        }
+    });
+    reply_tx
 }
 
 /// Like [`send_reply`], but the reply is replaced by an error if its link cannot deliver it within `timeout`.

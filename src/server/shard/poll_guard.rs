@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use quorate_frontend::spawn;
 use quorate_model::feed::POLL_WAIT;
 use quorate_protocol::wire::Frame;
 use quorate_transport::{FrameSender, Peer, failure_frame};
 use tokio::sync::oneshot;
 
-use super::driver::send_reply;
+use super::driver::map_reply;
 use crate::state::NodeShared;
 
 /// Returns a channel that passes the reply to `poll` on to `peer`, unless its grant was revoked in the meantime.
@@ -22,18 +21,14 @@ pub(super) fn poll_guard(
 ) -> oneshot::Sender<Frame> {
     let shared = shared.clone();
     let role = peer.identity().role.clone();
-    let sender = sender.clone();
     let poll = poll.clone();
     let idle_at = shared.clock.instant().after(POLL_WAIT / 2);
-    let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
-    spawn(async move {
-        let Ok(reply) = reply_rx.await else { return };
+    map_reply(sender, move |reply| {
         let mut allowed = shared.access.authorize_frame(&role, &poll);
         if shared.clock.instant() < idle_at {
             allowed = allowed.and_then(|()| shared.quotas.admit_request(&role));
         }
         let denial = |failure| failure_frame(poll.header.correlation, &failure);
-        send_reply(&sender, allowed.map_or_else(denial, |()| reply.to_bytes()));
-    });
-    reply_tx
+        allowed.map_or_else(denial, |()| reply.to_bytes())
+    })
 }

@@ -255,9 +255,7 @@ impl SessionHandler for ShardSessionHandler {
                             ReplyTo::Local(poll_guard(&shared, peer, sender, &frame), permit)
                         }
                         Some(Kind::Update) => match audit::frames::start(&shared, peer, &frame) {
-                            Some(pending) => {
-                                ReplyTo::Local(audit::frames::update_recorder(pending, sender.clone()), permit)
-                            }
+                            Some(pending) => ReplyTo::Local(audit::frames::update_recorder(pending, sender), permit),
                             None => ReplyTo::Stream(sender.clone(), permit),
                         },
                         _ => ReplyTo::Stream(sender.clone(), permit),
