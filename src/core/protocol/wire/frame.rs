@@ -18,32 +18,71 @@ const LENGTH_BYTES: usize = 4;
 
 /// The mask of the flags that a receiver must understand. Other unknown flags may be ignored.
 const FLAGS_CRITICAL: u16 = 0xc000;
-/// The client request was forwarded by a node that does not own its key, and must not be forwarded again.
-const FLAG_FORWARDED: u16 = 1;
-/// The receiver must fsync before it acknowledges, regardless of its durability setting.
-const FLAG_FSYNC: u16 = 2;
-/// The frame flag for retried writes. On a write request, it means that an earlier attempt may have been sent. On the
-/// reply, it confirms that the write's ID was stored with the item, so that duplicate attempts take no effect.
-const FLAG_REPEAT: u16 = 4;
-/// The frame flag that lets a replica return only the causal metadata of a large item, because the coordinator gets the
-/// values elsewhere.
-const FLAG_HEADER_ONLY: u16 = 8;
 /// On an `Update`: [`ReceiptKey::Caller`].
 const FLAG_MATCH_CALLER: u16 = 16;
-/// The request comes from the HTTP or S3 API of the receiving node, so no client has chosen a coordinator for it.
-const FLAG_UNROUTED: u16 = 32;
-/// The frame flag that allows a replica to acknowledge several replicated writes with one reply.
-const FLAG_BATCHED_ACKS: u16 = 64;
-/// On a client's `Hello`: the session carries data requests, even if it was opened to the control port.
-const FLAG_DATA_SESSION: u16 = 128;
+
 /// On an `Accept`: [`WritePurpose::FreeSpace`].
 const FLAG_FREES_SPACE: u16 = 256;
-/// On a `Scan` of a quorum: the reply may omit agreed tombstones.
-const FLAG_OMIT_TOMBSTONES: u16 = 512;
-/// On a `Scan` between owners and on its reply: the reply is a [`ShortScanReply`](super::ShortScanReply).
-const FLAG_SHORT_SCAN: u16 = 1024;
-/// On a `Pong`: the large requests of the replying shard wait for its links.
-const FLAG_BACKLOG: u16 = 2048;
+
+/// Defines each flag's bit, the method of [`Header`] that tests it, and the method that sets it.
+macro_rules! flags {
+    ($($(#[$doc:meta])* $flag:ident = $bit:literal: $test:ident, $set:ident;)*) => {
+        $(const $flag: u16 = $bit;)*
+
+        impl Header {$(
+            $(#[$doc])*
+            #[must_use]
+            pub const fn $test(&self) -> bool {
+                self.flags & $flag != 0
+            }
+
+            #[doc = concat!("Sets the flag that [`Self::", stringify!($test), "`] tests.")]
+            #[must_use]
+            pub const fn $set(mut self) -> Self {
+                self.flags |= $flag;
+                self
+            }
+        )*}
+    };
+}
+
+flags! {
+    /// Returns whether a node has forwarded this client request, which must not be forwarded again. On a reply, the
+    /// flag means that the request was forwarded.
+    FLAG_FORWARDED = 1: forwarded, as_forwarded;
+
+    /// Returns whether the receiver must fsync before it acknowledges, regardless of its durability setting.
+    FLAG_FSYNC = 2: wants_fsync, with_fsync;
+
+    /// Returns whether an earlier attempt of this write may have been sent. Every attempt but the first must have the
+    /// flag, and its sender must then accept only a reply that has it too. On the reply, the flag confirms that the
+    /// write's ID was stored with the item, so that duplicate attempts take no effect (see `version::Receipts`).
+    FLAG_REPEAT = 4: is_repeat, as_repeat;
+
+    /// Returns whether a replica may answer this read with only the causal metadata of a large item, because the
+    /// coordinator gets the values elsewhere.
+    FLAG_HEADER_ONLY = 8: wants_header_only, with_header_only;
+
+    /// Returns whether the request comes from an API of the receiving node, so that no client has chosen a coordinator
+    /// for it. The receiver chooses one, even if it is an owner.
+    FLAG_UNROUTED = 32: is_unrouted, as_unrouted;
+
+    /// Returns whether a replica may acknowledge this replicated write together with others in one reply.
+    FLAG_BATCHED_ACKS = 64: accepts_batched_acks, with_batched_acks;
+
+    /// Returns whether a client's `Hello` opens a session for data requests, even if that is on the control port.
+    FLAG_DATA_SESSION = 128: is_data_session, as_data_session;
+
+    /// Returns whether the reply to this scan may omit the tombstones on which its quorum agrees. A backup or a restore
+    /// needs them. Other requests ignore the flag.
+    FLAG_OMIT_TOMBSTONES = 512: omits_tombstones, without_tombstones;
+
+    /// Returns whether this is an owner's request for a [`ShortScanReply`](super::ShortScanReply), or such a reply.
+    FLAG_SHORT_SCAN = 1024: is_short_scan, as_short_scan;
+
+    /// Returns whether this is a `Pong` of a shard whose large requests wait for its links.
+    FLAG_BACKLOG = 2048: reports_backlog, with_backlog;
+}
 /// The flags that a client must not set.
 const FLAGS_NODES_ONLY: u16 = FLAG_FORWARDED
     | FLAG_FSYNC
@@ -105,46 +144,6 @@ impl Header {
         self
     }
 
-    /// Returns whether this client request, or the request that this frame replies to, was forwarded to another node.
-    #[must_use]
-    pub const fn forwarded(&self) -> bool {
-        self.flags & FLAG_FORWARDED != 0
-    }
-
-    /// Marks the frame as forwarded.
-    #[must_use]
-    pub const fn as_forwarded(mut self) -> Self {
-        self.flags |= FLAG_FORWARDED;
-        self
-    }
-
-    /// Returns whether the receiver must fsync before it acknowledges the request.
-    #[must_use]
-    pub const fn wants_fsync(&self) -> bool {
-        self.flags & FLAG_FSYNC != 0
-    }
-
-    /// Requires the receiver to fsync before it acknowledges the request.
-    #[must_use]
-    pub const fn with_fsync(mut self) -> Self {
-        self.flags |= FLAG_FSYNC;
-        self
-    }
-
-    /// Returns whether this is a repeated attempt of a write, or the reply to one (see `version::Receipts`).
-    #[must_use]
-    pub const fn is_repeat(&self) -> bool {
-        self.flags & FLAG_REPEAT != 0
-    }
-
-    /// Marks a write request as a possible retry. Every attempt but the first must be marked. After sending a marked
-    /// attempt, the sender must accept only a marked reply as the write's acknowledgment.
-    #[must_use]
-    pub const fn as_repeat(mut self) -> Self {
-        self.flags |= FLAG_REPEAT;
-        self
-    }
-
     /// Returns the [`receipt_key`](super::UpdateRequest::receipt_key) of an `Update`.
     #[must_use]
     pub const fn receipt_key(&self) -> ReceiptKey {
@@ -161,89 +160,10 @@ impl Header {
         self
     }
 
-    /// Returns whether a replica may answer this read with only the causal metadata of a large item, omitting the
-    /// values.
-    #[must_use]
-    pub const fn wants_header_only(&self) -> bool {
-        self.flags & FLAG_HEADER_ONLY != 0
-    }
-
-    /// Allows a replica to answer this read with only the causal metadata of a large item, omitting the values.
-    #[must_use]
-    pub const fn with_header_only(mut self) -> Self {
-        self.flags |= FLAG_HEADER_ONLY;
-        self
-    }
-
     /// Returns whether the frame has a flag that only requests between nodes may have.
     #[must_use]
     pub const fn has_node_flags(&self) -> bool {
         self.flags & FLAGS_NODES_ONLY != 0
-    }
-
-    /// Returns whether this is a scan whose sender needs no tombstones, unlike a backup or a restore.
-    #[must_use]
-    pub const fn omits_tombstones(&self) -> bool {
-        self.flags & FLAG_OMIT_TOMBSTONES != 0
-    }
-
-    /// Lets the reply to a scan omit the tombstones on which its quorum agrees. Other requests ignore the flag.
-    #[must_use]
-    pub const fn without_tombstones(mut self) -> Self {
-        self.flags |= FLAG_OMIT_TOMBSTONES;
-        self
-    }
-
-    /// Returns whether this is a request for a [`ShortScanReply`](super::ShortScanReply), or such a reply.
-    #[must_use]
-    pub const fn is_short_scan(&self) -> bool {
-        self.flags & FLAG_SHORT_SCAN != 0
-    }
-
-    /// Sets the result of [`Header::is_short_scan`].
-    #[must_use]
-    pub const fn as_short_scan(mut self) -> Self {
-        self.flags |= FLAG_SHORT_SCAN;
-        self
-    }
-
-    /// Returns whether this `Hello` opens a session for a client's data requests.
-    #[must_use]
-    pub const fn is_data_session(&self) -> bool {
-        self.flags & FLAG_DATA_SESSION != 0
-    }
-
-    /// Marks a `Hello` as opening a session for a client's data requests.
-    #[must_use]
-    pub const fn as_data_session(mut self) -> Self {
-        self.flags |= FLAG_DATA_SESSION;
-        self
-    }
-
-    /// Returns whether the receiver should choose the coordinator of the request, even if it is an owner.
-    #[must_use]
-    pub const fn is_unrouted(&self) -> bool {
-        self.flags & FLAG_UNROUTED != 0
-    }
-
-    /// Leaves the choice of the coordinator to the receiver.
-    #[must_use]
-    pub const fn as_unrouted(mut self) -> Self {
-        self.flags |= FLAG_UNROUTED;
-        self
-    }
-
-    /// Returns whether the sender of this replicated write accepts one acknowledgment for several writes.
-    #[must_use]
-    pub const fn accepts_batched_acks(&self) -> bool {
-        self.flags & FLAG_BATCHED_ACKS != 0
-    }
-
-    /// Allows the receiving replica to acknowledge this replicated write together with others in one reply.
-    #[must_use]
-    pub const fn with_batched_acks(mut self) -> Self {
-        self.flags |= FLAG_BATCHED_ACKS;
-        self
     }
 
     /// Returns the purpose of the proposal in an `Accept`.
@@ -259,19 +179,6 @@ impl Header {
             WritePurpose::Store => self.flags &= !FLAG_FREES_SPACE,
             WritePurpose::FreeSpace => self.flags |= FLAG_FREES_SPACE,
         }
-        self
-    }
-
-    /// Returns whether this is a `Pong` of a shard whose large requests wait for its links.
-    #[must_use]
-    pub const fn reports_backlog(&self) -> bool {
-        self.flags & FLAG_BACKLOG != 0
-    }
-
-    /// Sets the result of [`Header::reports_backlog`] for a `Pong`.
-    #[must_use]
-    pub const fn with_backlog(mut self) -> Self {
-        self.flags |= FLAG_BACKLOG;
         self
     }
 
@@ -300,9 +207,7 @@ impl Header {
         out.put_u64(self.layout_hash);
         out.put_u32(self.purge_epoch.as_u32());
     }
-}
 
-impl Header {
     /// Decodes a header from the front of `bytes`, which must hold at least [`HEADER_BYTES`].
     pub(super) fn decode(bytes: &mut impl Buf) -> Result<Self, WireError> {
         bytes.advance(LENGTH_BYTES);
