@@ -290,10 +290,7 @@ impl LogEntry {
             time: LogTime(reader.u64("time")?),
             state: match reader.u8("state")? {
                 0 => LoggedState::Unknown,
-                1 => {
-                    let count = reader.count(size_of::<u128>(), "dots")?;
-                    LoggedState::Dots((0..count).map(|_| reader.dot()).collect::<Result<_, _>>()?)
-                }
+                1 => LoggedState::Dots(reader.list(size_of::<u128>(), "dots", Reader::dot)?),
                 2 => LoggedState::Revision(Revision::new(reader.u64("revision")?)),
                 other => return Err(WireError::Field { what: "state", found: other.into() }),
             },

@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes};
 
 use crate::formats::FormatLevel;
 use crate::ring::ReplicaConfigError;
-use crate::types::{Address, AddressError};
+use crate::types::{Address, AddressError, PartitionId};
 use crate::version::{Dot, RecordError};
 
 /// The highest wire protocol version of this build.
@@ -67,37 +67,46 @@ impl Reader {
         Self { rest: body }
     }
 
+    /// Decodes `body` with `read`, which must consume all of it.
+    pub(super) fn read_all<T>(
+        body: Bytes,
+        read: impl FnOnce(&mut Self) -> Result<T, WireError>,
+    ) -> Result<T, WireError> {
+        let mut reader = Self::new(body);
+        let message = read(&mut reader)?;
+        reader.finish().map(|()| message)
+    }
+
     fn ensure_remaining(&self, bytes: usize, what: &'static str) -> Result<(), WireError> {
         if self.rest.len() < bytes { Err(WireError::Truncated(what)) } else { Ok(()) }
     }
 
     pub(super) fn u8(&mut self, what: &'static str) -> Result<u8, WireError> {
-        self.ensure_remaining(1, what)?;
-        Ok(self.rest.get_u8())
+        self.rest.try_get_u8().map_err(|_| WireError::Truncated(what))
     }
 
     pub(super) fn u16(&mut self, what: &'static str) -> Result<u16, WireError> {
-        self.ensure_remaining(2, what)?;
-        Ok(self.rest.get_u16())
+        self.rest.try_get_u16().map_err(|_| WireError::Truncated(what))
     }
 
     pub(super) fn u32(&mut self, what: &'static str) -> Result<u32, WireError> {
-        self.ensure_remaining(4, what)?;
-        Ok(self.rest.get_u32())
+        self.rest.try_get_u32().map_err(|_| WireError::Truncated(what))
     }
 
     pub(super) fn dot(&mut self) -> Result<Dot, WireError> {
         self.u128("dot").map(Dot::from_bits)
     }
 
+    pub(super) fn partition(&mut self) -> Result<PartitionId, WireError> {
+        self.u16("partition").map(PartitionId::new)
+    }
+
     pub(super) fn u64(&mut self, what: &'static str) -> Result<u64, WireError> {
-        self.ensure_remaining(8, what)?;
-        Ok(self.rest.get_u64())
+        self.rest.try_get_u64().map_err(|_| WireError::Truncated(what))
     }
 
     pub(super) fn u128(&mut self, what: &'static str) -> Result<u128, WireError> {
-        self.ensure_remaining(16, what)?;
-        Ok(self.rest.get_u128())
+        self.rest.try_get_u128().map_err(|_| WireError::Truncated(what))
     }
 
     /// Reads `length` bytes as a slice of the frame, without copying.
@@ -129,6 +138,21 @@ impl Reader {
         let count = usize::from(self.u16(what)?);
         self.ensure_remaining(count * bytes_each, what)?;
         Ok(count)
+    }
+
+    /// Reads a [count](Self::count), and then that many elements with `read`.
+    pub(super) fn list<T>(
+        &mut self,
+        bytes_each: usize,
+        what: &'static str,
+        mut read: impl FnMut(&mut Self) -> Result<T, WireError>,
+    ) -> Result<Vec<T>, WireError> {
+        let count = self.count(bytes_each, what)?;
+        let mut elements = Vec::with_capacity(count);
+        for _ in 0..count {
+            elements.push(read(self)?);
+        }
+        Ok(elements)
     }
 
     pub(super) fn is_at_end(&self) -> bool {

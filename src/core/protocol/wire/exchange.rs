@@ -152,16 +152,12 @@ impl Body for CompareRequest {
 impl CompareRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let partition = PartitionId::new(reader.u16("partition")?);
-        let root = reader.u64("root")?;
-        let count = reader.u8("nodes")?;
-        let mut inner = Vec::with_capacity(usize::from(count));
-        for _ in 0..count {
-            inner.push(reader.u8("node")?);
-        }
-        reader.finish()?;
-        Ok(Self { partition, root, inner })
+        Reader::read_all(body, |reader| {
+            let partition = reader.partition()?;
+            let root = reader.u64("root")?;
+            let count = reader.u8("nodes")?;
+            Ok(Self { partition, root, inner: reader.bytes(count.into(), "node")?.to_vec() })
+        })
     }
 }
 
@@ -185,11 +181,7 @@ impl CompareReply {
         let mut reader = Reader::new(body);
         let ready = reader.u8("ready")?;
         let incarnation = reader.u64("incarnation")?;
-        let count = reader.count(8, "sums")?;
-        let mut sums = Vec::with_capacity(count);
-        for _ in 0..count {
-            sums.push(reader.u64("sum")?);
-        }
+        let sums = reader.list(8, "sums", |reader| reader.u64("sum"))?;
         reader.finish()?;
         let votes = match (ready >> 3) & 3 {
             0 => ReplicaVotes::Kept,
@@ -227,7 +219,7 @@ impl DiffRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let partition = PartitionId::new(reader.u16("partition")?);
+        let partition = reader.partition()?;
         let mut leaves = LeafSet::default();
         for word in leaves.0.iter_mut() {
             *word = reader.u64("leaves")?;
@@ -255,12 +247,10 @@ impl Body for DiffReply {
 impl DiffReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let more = reader.u8("more")? != 0;
-        let groups = reader.bytes_u16("groups")?.to_vec();
-        let items = read_items(&mut reader)?;
-        reader.finish()?;
-        Ok(Self { more, groups, items })
+        Reader::read_all(body, |reader| {
+            let more = reader.u8("more")? != 0;
+            Ok(Self { more, groups: reader.bytes_u16("groups")?.to_vec(), items: read_items(reader)? })
+        })
     }
 }
 
@@ -273,7 +263,7 @@ fn put_items(out: &mut impl Sink, items: &[(Bytes, u64)]) {
 }
 
 fn read_items(reader: &mut Reader) -> Result<Vec<(Bytes, u64)>, WireError> {
-    (0..reader.count(10, "items")?).map(|_| Ok((reader.bytes_u16("key")?, reader.u64("hash")?))).collect()
+    reader.list(10, "items", |reader| Ok((reader.bytes_u16("key")?, reader.u64("hash")?)))
 }
 
 impl Body for KeysReply {
@@ -308,10 +298,7 @@ impl Body for BulkRepair {
 impl BulkRepair {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let partition = PartitionId::new(reader.u16("partition")?);
-        reader.finish()?;
-        Ok(Self { partition })
+        Reader::read_all(body, |reader| Ok(Self { partition: reader.partition()? }))
     }
 }
 
@@ -325,10 +312,7 @@ impl Body for PageRequest {
 impl PageRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let out = Self { partition: PartitionId::new(reader.u16("partition")?), after: reader.bytes_u16("cursor")? };
-        reader.finish()?;
-        Ok(out)
+        Reader::read_all(body, |reader| Ok(Self { partition: reader.partition()?, after: reader.bytes_u16("cursor")? }))
     }
 }
 
@@ -348,11 +332,7 @@ impl PageReply {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let more = reader.u8("more")? != 0;
-        let count = reader.count(6, "items")?;
-        let mut items = Vec::with_capacity(count);
-        for _ in 0..count {
-            items.push((reader.bytes_u16("key")?, reader.bytes_u32("record")?));
-        }
+        let items = reader.list(6, "items", |reader| Ok((reader.bytes_u16("key")?, reader.bytes_u32("record")?)))?;
         reader.finish()?;
         Ok(Self { more, items })
     }

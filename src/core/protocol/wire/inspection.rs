@@ -62,10 +62,7 @@ impl Body for InspectRequest {
 impl InspectRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let address = reader.address()?;
-        reader.finish()?;
-        Ok(Self { address })
+        Reader::read_all(body, |reader| Ok(Self { address: reader.address()? }))
     }
 }
 
@@ -88,10 +85,7 @@ impl InspectReply {
         match &self.result {
             InspectResult::Header(item_header) => item_header,
             InspectResult::Absent => &[],
-            InspectResult::Unreadable(reason) => {
-                let longest = reason.len().min(REASON_BYTES_MAX);
-                (0..=longest).rev().find_map(|end| reason.get(..end)).unwrap_or_default().as_bytes()
-            }
+            InspectResult::Unreadable(reason) => &reason.as_bytes()[..reason.floor_char_boundary(REASON_BYTES_MAX)],
         }
     }
 
@@ -104,10 +98,7 @@ impl InspectReply {
         let hinted = flags & FLAG_HINTED != 0;
         let found = match result {
             0 => InspectResult::Header(reader.rest()),
-            1 => {
-                reader.finish()?;
-                InspectResult::Absent
-            }
+            1 => reader.finish().map(|()| InspectResult::Absent)?,
             2 => {
                 let reason = reader.rest();
                 if reason.len() > REASON_BYTES_MAX {

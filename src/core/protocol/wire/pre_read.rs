@@ -61,38 +61,26 @@ impl PreReadReply {
     /// lists at most [`USES_MAX`] earlier writes with the same write ID.
     #[must_use]
     pub fn encode_frame(header: Header, uses: &[(Dot, RequestFingerprint)], read: &ReadReply) -> Bytes {
-        Frame::encode(header, &PreReadReplyRef { uses: uses.get(..USES_MAX).unwrap_or(uses), read })
+        let uses = uses.get(..USES_MAX).unwrap_or(uses);
+        Frame::build(header, size_of::<u16>() + uses.len() * USE_BYTES + read.body_bytes(), |out| {
+            out.put_u16(u16::try_from(uses.len()).expect("there are at most USES_MAX uses"));
+            for (dot, fingerprint) in uses {
+                out.put_u128(dot.to_bits());
+                out.put_u64(fingerprint.to_bits());
+            }
+            read.encode(out);
+        })
     }
 
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let count = reader.count(USE_BYTES, "write ID uses")?;
-        if count > USES_MAX {
-            return Err(WireError::Field { what: "number of write ID uses", found: count as u64 });
-        }
-        let mut uses = Vec::with_capacity(count);
-        for _ in 0..count {
-            let dot = reader.dot()?;
-            uses.push((dot, RequestFingerprint::from_bits(reader.u64("fingerprint")?)));
+        let read_use =
+            |reader: &mut Reader| Ok((reader.dot()?, RequestFingerprint::from_bits(reader.u64("fingerprint")?)));
+        let uses = reader.list(USE_BYTES, "write ID uses", read_use)?;
+        if uses.len() > USES_MAX {
+            return Err(WireError::Field { what: "number of write ID uses", found: uses.len() as u64 });
         }
         Ok(Self { uses, read: reader.rest() })
-    }
-}
-
-/// A borrowed form of [`PreReadReply`] (a replica's reply to the read before a write), used for encoding.
-struct PreReadReplyRef<'a> {
-    uses: &'a [(Dot, RequestFingerprint)],
-    read: &'a ReadReply,
-}
-
-impl Body for PreReadReplyRef<'_> {
-    fn encode(&self, out: &mut impl Sink) {
-        out.put_u16(u16::try_from(self.uses.len()).expect("there are at most USES_MAX uses"));
-        for (dot, fingerprint) in self.uses {
-            out.put_u128(dot.to_bits());
-            out.put_u64(fingerprint.to_bits());
-        }
-        self.read.encode(out);
     }
 }

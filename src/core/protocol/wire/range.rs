@@ -275,9 +275,7 @@ impl RangeRequest {
             self.until = last_sort_key.clone();
             return Ok(self);
         }
-        let table = self.first.table().as_bytes().clone();
-        let key = self.first.key().clone();
-        self.first = Address::new(table, key, last_sort_key.clone()).map_err(|_| CursorError::Outside)?;
+        self.first.set_sort(last_sort_key.clone()).map_err(|_| CursorError::Outside)?;
         self.after_first = true;
         Ok(self)
     }
@@ -334,17 +332,14 @@ impl RangeReply {
         let mut reader = Reader::new(body);
         let end = reader.u8("end")? != 0;
         let last_sort_key = reader.bytes_u16("last sort key")?;
-        let count = reader.count(3, "items")?;
-        let mut items = Vec::with_capacity(count);
-        for _ in 0..count {
+        let items = reader.list(3, "items", |reader| {
             let sort = reader.bytes_u16("sort key")?;
-            let reply = match reader.u8("state")? {
-                0 => Some(GetReply::decode(reader.bytes_u32("item")?)?),
-                1 => None,
-                other => return Err(WireError::Field { what: "item state", found: u64::from(other) }),
-            };
-            items.push((sort, reply));
-        }
+            match reader.u8("state")? {
+                0 => Ok((sort, Some(GetReply::decode(reader.bytes_u32("item")?)?))),
+                1 => Ok((sort, None)),
+                other => Err(WireError::Field { what: "item state", found: u64::from(other) }),
+            }
+        })?;
         reader.finish()?;
         Ok(Self { end, last_sort_key, items })
     }
@@ -420,7 +415,7 @@ impl RangeDigestRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let partition = PartitionId::new(reader.u16("partition")?);
+        let partition = reader.partition()?;
         let from = reader.bytes_u16("lower bound")?;
         let until = reader.bytes_u16("upper bound")?;
         let flags = reader.u8("flags")?;

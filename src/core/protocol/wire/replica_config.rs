@@ -55,7 +55,7 @@ impl ReplicaConfigRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let partition = PartitionId::new(reader.u16("partition")?);
+        let partition = reader.partition()?;
         let from = NodeId::new(reader.u128("node")?);
         let catch_up = match reader.u8("catch-up status")? {
             0 => None,
@@ -63,7 +63,7 @@ impl ReplicaConfigRequest {
             2 => Some(CatchUpStatus::Ready),
             other => return Err(WireError::Field { what: "catch-up status", found: other.into() }),
         };
-        Ok(Self { partition, from, catch_up, config: read_config(reader)? })
+        Ok(Self { partition, from, catch_up, config: ReplicaConfig::from_record(&reader.rest())? })
     }
 }
 
@@ -78,10 +78,6 @@ impl ReplicaConfigReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        Ok(Self { partition: PartitionId::new(reader.u16("partition")?), config: read_config(reader)? })
+        Ok(Self { partition: reader.partition()?, config: ReplicaConfig::from_record(&reader.rest())? })
     }
-}
-
-fn read_config(reader: Reader) -> Result<ReplicaConfig, WireError> {
-    Ok(ReplicaConfig::from_record(&reader.rest())?)
 }

@@ -127,12 +127,10 @@ impl ReadRequest {
         if reader.is_at_end() {
             return Ok(out);
         }
-        let count = reader.count(DOT_BYTES, "versions")?;
+        out.dots = reader.list(DOT_BYTES, "versions", Reader::dot)?;
+        let count = out.dots.len();
         if count == 0 || count > MERGED_VERSIONS_MAX {
             return Err(WireError::Field { what: "number of versions", found: count as u64 });
-        }
-        for _ in 0..count {
-            out.dots.push(reader.dot()?);
         }
         reader.finish()?;
         Ok(out)
@@ -234,10 +232,7 @@ impl Body for MergeReply {
 impl MergeReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let flags = reader.u8("flags")?;
-        reader.finish()?;
-        Ok(Self { fsynced: flags & FLAG_FSYNCED != 0 })
+        Reader::read_all(body, |reader| Ok(Self { fsynced: reader.u8("flags")? & FLAG_FSYNCED != 0 }))
     }
 }
 

@@ -274,10 +274,7 @@ impl Body for GetRequest {
 impl GetRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let out = Self { address: reader.address()?, consistency: consistency(&mut reader, "r")? };
-        reader.finish()?;
-        Ok(out)
+        Reader::read_all(body, |reader| Ok(Self { address: reader.address()?, consistency: consistency(reader, "r")? }))
     }
 }
 
@@ -337,14 +334,12 @@ impl GetReply {
         let mut reader = Reader::new(body);
         let token = reader.bytes_u32("context")?;
         let horizon = Hlc::from_bits(reader.u64("horizon")?);
-        let count = reader.count(VERSION_FIXED_BYTES, "versions")?;
-        let mut versions = Vec::with_capacity(count);
-        for _ in 0..count {
+        let mut versions = reader.list(VERSION_FIXED_BYTES, "versions", |reader| {
             let dot = reader.dot()?;
             let hlc = Hlc::from_bits(reader.u64("hlc")?);
             let origin = WriteOrigin::new(WriteId::new(reader.u128("write ID")?), reader.u64("checksum")?);
-            versions.push(Version::new(dot, hlc, origin, reader.bytes_u32("value")?));
-        }
+            Ok(Version::new(dot, hlc, origin, reader.bytes_u32("value")?))
+        })?;
         if !reader.is_at_end() {
             for version in &mut versions {
                 version.lifetime.expires_at = expiry(&mut reader)?;
@@ -471,17 +466,13 @@ impl PutReply {
         let write_id = WriteId::new(reader.u128("write ID")?);
         let versions = reader.u16("versions")?;
         let token = reader.bytes_u32("context")?;
-        let count = reader.count(COPY_BYTES, "copies")?;
-        let mut stored = StoredCopies { copies: Vec::with_capacity(count) };
-        for _ in 0..count {
+        let copies = reader.list(COPY_BYTES, "copies", |reader| {
             let node = NodeId::new(reader.u128("node")?);
             let flags = reader.u8("copy flags")?;
-            let primary = flags & COPY_PRIMARY != 0;
-            let fsynced = flags & COPY_FSYNCED != 0;
-            stored.copies.push(StoredCopy { node, primary, fsynced });
-        }
+            Ok(StoredCopy { node, primary: flags & COPY_PRIMARY != 0, fsynced: flags & COPY_FSYNCED != 0 })
+        })?;
         reader.finish()?;
-        Ok(Self { dot, write_id, versions, token, stored })
+        Ok(Self { dot, write_id, versions, token, stored: StoredCopies { copies } })
     }
 }
 
@@ -506,7 +497,7 @@ impl ScanRequest {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let out = Self {
-            partition: PartitionId::new(reader.u16("partition")?),
+            partition: reader.partition()?,
             limit: reader.u16("limit")?,
             table: reader.bytes_u16("table")?,
             after: reader.bytes_u16("cursor")?,
@@ -603,16 +594,14 @@ impl ScanReply {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let more = reader.u8("more")? != 0;
-        let count = reader.count(2 + 8 + 4 + 1, "items")?;
-        let mut items = Vec::with_capacity(count);
-        for _ in 0..count {
-            items.push(ScannedItem {
+        let items = reader.list(2 + 8 + 4 + 1, "items", |reader| {
+            Ok(ScannedItem {
                 key: reader.bytes_u16("key")?,
                 hash: Some(reader.u64("record hash")?).filter(|hash| *hash != 0),
                 bytes: reader.u32("record length")?,
                 live: reader.u8("live")? != 0,
-            });
-        }
+            })
+        })?;
         reader.finish()?;
         Ok(Self { more, items })
     }

@@ -95,14 +95,14 @@ pub struct WaitRequest {
 impl WaitRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let request = Self {
-            address: reader.address()?,
-            revision: Revision::new(reader.u64("revision")?),
-            waited_ms: reader.u32("time waited")?,
-        };
-        reader.finish()?;
-        Ok(request)
+        Reader::read_all(body, |reader| {
+            let address = reader.address()?;
+            Ok(Self {
+                address,
+                revision: Revision::new(reader.u64("revision")?),
+                waited_ms: reader.u32("time waited")?,
+            })
+        })
     }
 }
 
@@ -147,8 +147,6 @@ impl Decision {
 impl UpdateRequest {
     /// Creates a request and computes its checksum.
     pub fn new(address: Address, write_id: WriteId, condition: Condition, change: Change) -> Self {
-        let receipt_key = ReceiptKey::WriteId;
-        let purpose = WritePurpose::Store;
         let request = Self {
             address,
             write_id,
@@ -157,8 +155,8 @@ impl UpdateRequest {
             guessed_checksum: None,
             change,
             revision_floor: None,
-            receipt_key,
-            purpose,
+            receipt_key: ReceiptKey::WriteId,
+            purpose: WritePurpose::Store,
         };
         Self { checksum: request.expected_checksum(), ..request }
     }
@@ -360,8 +358,7 @@ impl UpdateReply {
         let flags = reader.u8("flags")?;
         let replayed = flags & FLAG_REPLAYED != 0;
         let contended = flags & FLAG_CONTENDED != 0;
-        let voters = (0..reader.count(size_of::<u128>(), "voters")?).map(|_| reader.u128("voter").map(NodeId::new));
-        let voters = voters.collect::<Result<_, _>>()?;
+        let voters = reader.list(size_of::<u128>(), "voters", |reader| reader.u128("voter").map(NodeId::new))?;
         let current = match outcome.is_applied() {
             true => reader.finish().map(|()| None)?,
             false => Some(GetReply::decode(reader.rest())?),

@@ -32,9 +32,7 @@ impl Body for UsageRequest {
 impl UsageRequest {
     /// Decodes the request from a frame body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let partition = PartitionId::new(reader.u16("partition")?);
-        reader.finish().map(|()| Self { partition })
+        Reader::read_all(body, |reader| Ok(Self { partition: reader.partition()? }))
     }
 }
 

@@ -74,9 +74,7 @@ impl Body for PeekRequest {
 impl PeekRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let request = Self { address: reader.address()?, known: proposal_id(&mut reader)? };
-        reader.finish().map(|()| request)
+        Reader::read_all(body, |reader| Ok(Self { address: reader.address()?, known: proposal_id(reader)? }))
     }
 }
 
@@ -91,10 +89,9 @@ impl Body for PrepareRequest {
 impl PrepareRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let request =
-            Self { address: reader.address()?, ballot: ballot(&mut reader)?, known: proposal_id(&mut reader)? };
-        reader.finish().map(|()| request)
+        Reader::read_all(body, |reader| {
+            Ok(Self { address: reader.address()?, ballot: ballot(reader)?, known: proposal_id(reader)? })
+        })
     }
 }
 
