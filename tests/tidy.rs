@@ -631,7 +631,8 @@ fn count_lines(path: &str, prefixes: &[&str]) -> usize {
 fn count_members(path: &str, opening: &str) -> usize {
     let text = read(path);
     let Some((_, rest)) = text.split_once(&format!("\n{opening} {{\n")) else { panic!("{path} lacks `{opening}`") };
-    let block = rest.lines().take_while(|line| *line != "}");
+    let indentation = &opening[..opening.len() - opening.trim_start().len()];
+    let block = rest.lines().map(|line| line.strip_prefix(indentation).unwrap_or(line)).take_while(|line| *line != "}");
     block.filter_map(|line| line.strip_prefix("    ")).filter(|line| line.starts_with(char::is_alphabetic)).count()
 }
 
@@ -644,7 +645,7 @@ fn numbers_of_commands_settings_and_other_concepts_are_pinned() {
     let counts = [
         ("commands and their groups", 113, page("commands", &["## quorate ", "### quorate "])),
         ("node settings", 50, page("configuration", &["## `", "### `"]) - page("configuration", &["## `["])),
-        ("cluster settings", 8, protocol("settings.rs", "pub enum Setting")),
+        ("cluster settings", 8, protocol("settings.rs", "    pub enum Setting")),
         ("findings", 56, page("findings", &["## `"])),
         ("alerts", 42, read("grafana/alerts.yml").matches("- alert: ").count()),
         ("metrics", 199, page("metrics", &["| `"])),

@@ -729,7 +729,7 @@ impl NodeShared {
         let settings = self.config.effective().into_iter().filter(|(name, _)| PUBLIC_SETTINGS.contains(name));
         let cluster = self.metadata().map(|metadata| metadata.effective_settings());
         let cluster =
-            cluster.iter().flat_map(|effective| Setting::ALL.map(|key| (key.name(), key.format(effective.get(key)))));
+            cluster.iter().flat_map(|effective| Setting::ALL.map(|key| (key.as_str(), key.format(effective.get(key)))));
         let url = self.https_url().map(|url| (URL_SETTING, url));
         NodeDetails {
             settings: cluster.chain(settings).chain(url).map(|(name, value)| (name.to_owned(), value)).collect(),

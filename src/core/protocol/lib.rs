@@ -27,7 +27,11 @@
 //! | [`epoch`] | Detection of data directories that were rolled back, cloned or replaced |
 //! | [`purge`] | Purge epochs, and the horizon below which tombstones are removed |
 //! | [`timeline`] | The steps of a request, and the attribution of its time to them |
+//! | `macros` | The conversions of newtypes, and enums with named variants |
 //! | `test_util` | Sample values for tests (feature `test-util`) |
+
+#[macro_use]
+mod macros;
 
 pub mod access;
 pub mod epoch;

@@ -37,26 +37,28 @@ const HEAL_AFTER_MS: RangeInclusive<u64> = 5_000..=30 * 86_400_000;
 /// The stored value of a setting's [keyword](Setting::keyword).
 pub const KEYWORD: u64 = 0;
 
-/// The name of a cluster setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Setting {
-    /// The default R, in replicas.
-    ReadQuorum,
-    /// The default W, in replicas.
-    WriteQuorum,
-    /// The maximum size of a value, in bytes.
-    ValueBytesMax,
-    /// The minimum time for which tombstones are kept and retries are recognized, in milliseconds.
-    PurgeAfter,
-    /// The quorum of the applications' tables that have none of their own: 0 for sloppy, and 1 for strict.
-    TableQuorum,
-    /// Whether a table without settings accepts values: 0 for on, and 1 for off.
-    ImplicitTables,
-    /// The time between two scheduled backups, in milliseconds.
-    BackupInterval,
-    /// The time for which a node must be down before its copies are rebuilt, in milliseconds.
-    HealAfter,
+named_enum! {
+    /// The name of a cluster setting.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Setting {
+        /// The default R, in replicas.
+        ReadQuorum = "read_quorum",
+        /// The default W, in replicas.
+        WriteQuorum = "write_quorum",
+        /// The maximum size of a value, in bytes.
+        ValueBytesMax = "value_bytes_max",
+        /// The minimum time for which tombstones are kept and retries are recognized, in milliseconds.
+        PurgeAfter = "purge_after",
+        /// The quorum of the applications' tables that have none of their own: 0 for sloppy, and 1 for strict.
+        TableQuorum = "table_quorum",
+        /// Whether a table without settings accepts values: 0 for on, and 1 for off.
+        ImplicitTables = "implicit_tables",
+        /// The time between two scheduled backups, in milliseconds.
+        BackupInterval = "backup_interval",
+        /// The time for which a node must be down before its copies are rebuilt, in milliseconds.
+        HealAfter = "heal_after",
+    }
 }
 
 /// The values of some settings, each in the unit of its [`Setting`].
@@ -66,7 +68,7 @@ pub type SettingValues = BTreeMap<Setting, u64>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// No setting has this name.
-    #[error("unknown cluster setting {0:?}; use one of {names}", names = Setting::ALL.map(Setting::name).join(", "))]
+    #[error("unknown cluster setting {0:?}; use one of {names}", names = Setting::ALL.map(Setting::as_str).join(", "))]
     Unknown(String),
     /// The value is outside the setting's range.
     #[error("must be between {} and {}", .0.format(*.0.range().start()), .0.format(*.0.range().end()))]
@@ -88,33 +90,6 @@ pub enum SettingError {
 }
 
 impl Setting {
-    /// All settings.
-    pub const ALL: [Self; 8] = [
-        Self::ReadQuorum,
-        Self::WriteQuorum,
-        Self::ValueBytesMax,
-        Self::PurgeAfter,
-        Self::TableQuorum,
-        Self::ImplicitTables,
-        Self::BackupInterval,
-        Self::HealAfter,
-    ];
-
-    /// Returns the name in commands.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::ReadQuorum => "read_quorum",
-            Self::WriteQuorum => "write_quorum",
-            Self::ValueBytesMax => "value_bytes_max",
-            Self::PurgeAfter => "purge_after",
-            Self::TableQuorum => "table_quorum",
-            Self::ImplicitTables => "implicit_tables",
-            Self::BackupInterval => "backup_interval",
-            Self::HealAfter => "heal_after",
-        }
-    }
-
     /// Returns whether the setting is R or W.
     #[must_use]
     pub const fn is_quorum(self) -> bool {
@@ -203,7 +178,7 @@ impl Setting {
 
 impl fmt::Display for Setting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        f.write_str(self.as_str())
     }
 }
 
@@ -211,10 +186,8 @@ impl FromStr for Setting {
     type Err = SettingError;
 
     fn from_str(name: &str) -> Result<Self, SettingError> {
-        Self::ALL
-            .into_iter()
-            .find(|setting| setting.name() == name)
-            .ok_or_else(|| SettingError::Unknown(name.to_owned()))
+        let found = Self::ALL.into_iter().find(|setting| setting.as_str() == name);
+        found.ok_or_else(|| SettingError::Unknown(name.to_owned()))
     }
 }
 

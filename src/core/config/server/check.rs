@@ -198,23 +198,17 @@ fn durability(
     durability: Option<&Spanned<String>>,
     interval: &Time,
 ) -> Result<(Durability, Duration), ConfigError> {
-    let word = durability.map_or("sync", |word| word.get_ref().as_str());
-    match (word, interval, durability) {
-        ("interval", interval, _) => {
-            Ok((Durability::Interval, duration_in_range(document, interval, INTERVAL_DEFAULT, INTERVAL_MAX)?))
-        }
-        ("sync" | "os", Some(interval), _) => {
-            let reason = format!(
-                "this field has no effect with durability = \"{word}\"; remove it or set durability = \"interval\""
-            );
-            Err(document.reject(interval.span(), reason))
-        }
-        ("os", None, _) => Ok((Durability::Os, INTERVAL_DEFAULT)),
-        ("sync", None, _) | (_, _, None) => Ok((Durability::Sync, INTERVAL_DEFAULT)),
-        (word, _, Some(text)) => {
-            Err(document.reject(text.span(), suggest::unknown_value_message(word, &["sync", "interval", "os"])))
-        }
+    let durability = one_of(document, durability, Durability::Sync, &Durability::ALL, Durability::as_str)?;
+    if let Some(interval) = interval
+        && durability != Durability::Interval
+    {
+        let word = durability.as_str();
+        let reason = format!(
+            "this field has no effect with durability = \"{word}\"; remove it or set durability = \"interval\""
+        );
+        return Err(document.reject(interval.span(), reason));
     }
+    Ok((durability, duration_in_range(document, interval, INTERVAL_DEFAULT, INTERVAL_MAX)?))
 }
 
 /// Returns the value of a duration field, or `default` if it is unset. Fails unless it is between 1 ms and `max`.
@@ -523,13 +517,9 @@ fn feed(document: &ConfigDocument, feed: &raw::Feed) -> Result<FeedLogConfig, Co
 }
 
 fn log(document: &ConfigDocument, log: &raw::Log) -> Result<LogConfig, ConfigError> {
-    let levels =
-        [("error", LogLevel::Error), ("warn", LogLevel::Warn), ("info", LogLevel::Info), ("debug", LogLevel::Debug)];
-    let formats = [LogFormat::Auto, LogFormat::Text, LogFormat::Json, LogFormat::Journal];
-    let formats = formats.map(|format| (format.as_str(), format));
     Ok(LogConfig {
-        level: one_of(document, log.level.as_ref(), LogLevel::Info, &levels)?,
-        format: one_of(document, log.format.as_ref(), LogFormat::Auto, &formats)?,
+        level: one_of(document, log.level.as_ref(), LogLevel::Info, &LogLevel::ALL, LogLevel::as_str)?,
+        format: one_of(document, log.format.as_ref(), LogFormat::Auto, &LogFormat::ALL, LogFormat::as_str)?,
         slow_requests: slow_requests(document, log.slow_requests.as_ref())?,
         access_file: log.access_file.as_ref().map(|text| path(document, text)).transpose()?,
     })
@@ -553,11 +543,12 @@ fn one_of<T: Copy>(
     document: &ConfigDocument,
     value: Option<&Spanned<String>>,
     default: T,
-    known: &[(&str, T)],
+    known: &[T],
+    name: fn(T) -> &'static str,
 ) -> Result<T, ConfigError> {
     let Some(value) = value else { return Ok(default) };
     let word = value.get_ref();
-    let names: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
-    let found = known.iter().find(|(name, _)| name == word).map(|(_, choice)| *choice);
+    let names: Vec<&str> = known.iter().copied().map(name).collect();
+    let found = known.iter().copied().find(|choice| name(*choice) == word);
     found.ok_or_else(|| document.reject(value.span(), suggest::unknown_value_message(word, &names)))
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
+use quorate_protocol::named_enum;
 use quorate_protocol::types::{Durability, HostPort};
 
 use crate::units::ByteSize;
@@ -232,55 +233,33 @@ pub struct LogConfig {
     pub access_file: Option<PathBuf>,
 }
 
-/// The severity of a log event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogLevel {
-    /// `"error"`: a failure that requires operator action.
-    Error,
-    /// `"warn"`: a condition that an operator should investigate.
-    Warn,
-    /// `"info"`: a normal operational event.
-    Info,
-    /// `"debug"`: diagnostic detail for developers.
-    Debug,
-}
-
-impl LogLevel {
-    /// Returns the name of the level as used in `tracing` filters.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Error => "error",
-            Self::Warn => "warn",
-            Self::Info => "info",
-            Self::Debug => "debug",
-        }
+named_enum! {
+    /// The severity of a log event.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub enum LogLevel {
+        /// A failure that requires operator action.
+        Error = "error",
+        /// A condition that an operator should investigate.
+        Warn = "warn",
+        /// A normal operational event.
+        Info = "info",
+        /// Diagnostic detail for developers.
+        Debug = "debug",
     }
 }
 
-/// Selects whether a node writes its log as text, as JSON or for the systemd journal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogFormat {
-    /// `"auto"`: text on a terminal, `"journal"` if standard error is the systemd journal, and JSON otherwise.
-    Auto,
-    /// `"text"`: human-readable lines.
-    Text,
-    /// `"json"`: one JSON object per line.
-    Json,
-    /// `"journal"`: text lines with a priority prefix for the systemd journal (see sd-daemon(3)).
-    Journal,
-}
-
-impl LogFormat {
-    /// Returns the name of the format as written in the configuration file.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Auto => "auto",
-            Self::Text => "text",
-            Self::Json => "json",
-            Self::Journal => "journal",
-        }
+named_enum! {
+    /// Selects whether a node writes its log as text, as JSON or for the systemd journal.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub enum LogFormat {
+        /// Text on a terminal, `"journal"` if standard error is the systemd journal, and JSON otherwise.
+        Auto = "auto",
+        /// Human-readable lines.
+        Text = "text",
+        /// One JSON object per line.
+        Json = "json",
+        /// Text lines with a priority prefix for the systemd journal (see sd-daemon(3)).
+        Journal = "journal",
     }
 }
 

@@ -159,13 +159,15 @@ impl TokenHash {
     }
 }
 
-/// The type of a [`Credential`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CredentialKind {
-    /// A bearer token for the HTTP API.
-    Token,
-    /// An access key for the S3 API.
-    Key,
+named_enum! {
+    /// The type of a [`Credential`].
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub enum CredentialKind {
+        /// A bearer token for the HTTP API.
+        Token = "token",
+        /// An access key for the S3 API.
+        Key = "key",
+    }
 }
 
 impl CredentialKind {
@@ -174,15 +176,6 @@ impl CredentialKind {
     pub fn of_id(id: &str) -> Self {
         let is_hash = |rest: &str| rest.len() == 16 && rest.bytes().all(|b| b.is_ascii_hexdigit());
         if id.strip_prefix(TOKEN_ID_PREFIX).is_some_and(is_hash) { Self::Token } else { Self::Key }
-    }
-
-    /// Returns `token` or `key`.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Token => "token",
-            Self::Key => "key",
-        }
     }
 }
 

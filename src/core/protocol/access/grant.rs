@@ -46,25 +46,17 @@ pub enum GrantSyntaxError {
     Level,
 }
 
-/// The extent of a grant. Each level includes the lower ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum AccessLevel {
-    /// Reading, listing and inspecting.
-    Read,
-    /// Writing and deleting.
-    Write,
-    /// Changing a table's settings, dropping it, and restoring items with their original write times. Changing a
-    /// bucket's configuration, and restoring objects. Creating, changing and deleting a DynamoDB table.
-    Admin,
-}
-
-impl AccessLevel {
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Admin => "admin",
-        }
+named_enum! {
+    /// The extent of a grant. Each level includes the lower ones.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    pub enum AccessLevel {
+        /// Reading, listing and inspecting.
+        Read = "read",
+        /// Writing and deleting.
+        Write = "write",
+        /// Changing a table's settings, dropping it, and restoring items with their original write times. Changing a
+        /// bucket's configuration, and restoring objects. Creating, changing and deleting a DynamoDB table.
+        Admin = "admin",
     }
 }
 
@@ -78,10 +70,7 @@ impl FromStr for AccessLevel {
     type Err = GrantSyntaxError;
 
     fn from_str(text: &str) -> Result<Self, GrantSyntaxError> {
-        [Self::Read, Self::Write, Self::Admin]
-            .into_iter()
-            .find(|level| level.as_str() == text)
-            .ok_or(GrantSyntaxError::Level)
+        Self::ALL.into_iter().find(|level| level.as_str() == text).ok_or(GrantSyntaxError::Level)
     }
 }
 

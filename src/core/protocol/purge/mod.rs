@@ -72,17 +72,7 @@ impl PurgeEpoch {
     /// An epoch that no cluster reaches.
     pub const MAX: Self = Self(u32::MAX);
 
-    /// Wraps the raw number of a purge epoch.
-    #[must_use]
-    pub const fn new(number: u32) -> Self {
-        Self(number)
-    }
-
-    /// Returns the number of this purge epoch.
-    #[must_use]
-    pub const fn as_u32(self) -> u32 {
-        self.0
-    }
+    raw_conversions!(new, as_u32, u32);
 
     /// Returns whether a member in this purge epoch accepts data from epoch `label`, which may be at most one epoch
     /// older.

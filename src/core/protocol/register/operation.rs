@@ -28,17 +28,7 @@ impl Revision {
     /// leaves room for 2^63 more writes.
     pub const FLOOR_MAX: Self = Self(u64::MAX / 2);
 
-    /// Wraps a raw revision.
-    #[must_use]
-    pub const fn new(value: u64) -> Self {
-        Self(value)
-    }
-
-    /// Returns the raw revision.
-    #[must_use]
-    pub const fn as_u64(self) -> u64 {
-        self.0
-    }
+    raw_conversions!(new, as_u64, u64);
 
     /// Returns the 8 bytes that replies for a linearizable item carry in place of a context token.
     #[must_use]

@@ -42,17 +42,7 @@ impl KeyHash {
         self.0.rotate_left(stripes.ilog2()) & u64::from(stripes - 1)
     }
 
-    /// Creates a key hash from its raw value.
-    #[must_use]
-    pub const fn from_bits(bits: u64) -> Self {
-        Self(bits)
-    }
-
-    /// Returns the raw value of the hash.
-    #[must_use]
-    pub const fn to_bits(self) -> u64 {
-        self.0
-    }
+    raw_conversions!(from_bits, to_bits, u64);
 }
 
 /// Returns the partition of `hash` in a ring of `1 << bits` equal partitions, which is given by the top `bits` bits.

@@ -23,17 +23,7 @@ macro_rules! id128 {
         pub struct $name(u128);
 
         impl $name {
-            /// Wraps a raw 128-bit ID.
-            #[must_use]
-            pub const fn new(value: u128) -> Self {
-                Self(value)
-            }
-
-            /// Returns the raw 128-bit ID.
-            #[must_use]
-            pub const fn as_u128(self) -> u128 {
-                self.0
-            }
+            raw_conversions!(new, as_u128, u128);
         }
 
         impl fmt::Display for $name {
@@ -176,17 +166,7 @@ impl WriteId {
 pub struct BootGeneration(u64);
 
 impl BootGeneration {
-    /// Wraps a raw boot generation.
-    #[must_use]
-    pub const fn new(value: u64) -> Self {
-        Self(value)
-    }
-
-    /// Returns the raw boot generation.
-    #[must_use]
-    pub const fn as_u64(self) -> u64 {
-        self.0
-    }
+    raw_conversions!(new, as_u64, u64);
 }
 
 /// The writer ID in a version vector entry or dot: a pseudorandom number that one process uses for one item (see
@@ -195,17 +175,7 @@ impl BootGeneration {
 pub struct ActorId(u64);
 
 impl ActorId {
-    /// Wraps a raw actor ID.
-    #[must_use]
-    pub const fn new(value: u64) -> Self {
-        Self(value)
-    }
-
-    /// Returns the raw actor ID.
-    #[must_use]
-    pub const fn as_u64(self) -> u64 {
-        self.0
-    }
+    raw_conversions!(new, as_u64, u64);
 }
 
 impl fmt::Debug for ActorId {
@@ -225,17 +195,7 @@ impl fmt::Display for ActorId {
 pub struct PartitionId(u16);
 
 impl PartitionId {
-    /// Wraps a raw partition number.
-    #[must_use]
-    pub const fn new(value: u16) -> Self {
-        Self(value)
-    }
-
-    /// Returns the raw partition number.
-    #[must_use]
-    pub const fn as_u16(self) -> u16 {
-        self.0
-    }
+    raw_conversions!(new, as_u16, u16);
 
     /// Returns the partition number as a `usize`, for indexing.
     #[must_use]

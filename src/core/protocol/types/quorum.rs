@@ -44,25 +44,16 @@ impl QuorumSize {
     }
 }
 
-/// The choice between a strict quorum and a sloppy quorum, in which fallback nodes also count (Dynamo 4.6).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Strictness {
-    /// Only the partition's owners count toward the quorum.
-    Strict,
-    /// Hints stored on fallback nodes count toward the quorum, in addition to the partition's owners. The reply says
-    /// which nodes were fallbacks.
-    Sloppy,
-}
-
-impl Strictness {
-    /// Returns the name in commands and in JSON.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Strict => "strict",
-            Self::Sloppy => "sloppy",
-        }
+named_enum! {
+    /// The choice between a strict quorum and a sloppy quorum, in which fallback nodes also count (Dynamo 4.6).
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum Strictness {
+        /// Only the partition's owners count toward the quorum.
+        Strict = "strict",
+        /// Hints stored on fallback nodes count toward the quorum, in addition to the partition's owners. The reply
+        /// says which nodes were fallbacks.
+        Sloppy = "sloppy",
     }
 }
 

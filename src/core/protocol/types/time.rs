@@ -9,17 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct Instant(u64);
 
 impl Instant {
-    /// Creates an instant from nanoseconds since the clock's origin.
-    #[must_use]
-    pub const fn from_nanos(nanos: u64) -> Self {
-        Self(nanos)
-    }
-
-    /// Returns the nanoseconds since the clock's origin.
-    #[must_use]
-    pub const fn as_nanos(self) -> u64 {
-        self.0
-    }
+    raw_conversions!(from_nanos, as_nanos, u64);
 
     /// Returns the time elapsed since `earlier`, saturating at zero.
     #[must_use]
@@ -40,17 +30,7 @@ impl Instant {
 pub struct WallTime(u64);
 
 impl WallTime {
-    /// Creates a wall-clock time from Unix milliseconds.
-    #[must_use]
-    pub const fn from_millis(millis: u64) -> Self {
-        Self(millis)
-    }
-
-    /// Returns the time in Unix milliseconds.
-    #[must_use]
-    pub const fn as_millis(self) -> u64 {
-        self.0
-    }
+    raw_conversions!(from_millis, as_millis, u64);
 }
 
 /// A hybrid logical clock timestamp: 48 bits of Unix milliseconds followed by a 16-bit counter.
@@ -72,17 +52,7 @@ impl Hlc {
         Self((wall_time.0 & 0xffff_ffff_ffff) << 16)
     }
 
-    /// Creates a timestamp from the result of [`Hlc::to_bits`].
-    #[must_use]
-    pub const fn from_bits(bits: u64) -> Self {
-        Self(bits)
-    }
-
-    /// Returns the raw timestamp, with the milliseconds in the upper 48 bits.
-    #[must_use]
-    pub const fn to_bits(self) -> u64 {
-        self.0
-    }
+    raw_conversions!(from_bits, to_bits, u64);
 
     /// Returns the wall-clock part of the timestamp.
     #[must_use]

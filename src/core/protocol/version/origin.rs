@@ -49,17 +49,7 @@ impl RequestFingerprint {
         Self(checksum & !0xffff | context_hash as u64)
     }
 
-    /// Wraps a raw fingerprint.
-    #[must_use]
-    pub const fn from_bits(bits: u64) -> Self {
-        Self(bits)
-    }
-
-    /// Returns the raw fingerprint.
-    #[must_use]
-    pub const fn to_bits(self) -> u64 {
-        self.0
-    }
+    raw_conversions!(from_bits, to_bits, u64);
 
     /// Returns whether the value checksums in two fingerprints match, ignoring the contexts.
     #[must_use]

@@ -18,29 +18,18 @@ pub const SAMPLES_MAX: usize = 180;
 /// The number of latency buckets: those of [`Seconds`], and one for longer times.
 const BUCKETS: usize = Seconds::BOUNDS.len() + 1;
 
-/// The interface through which a client sent a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientInterface {
-    /// The native protocol of the Rust client and the command line.
-    Quic,
-    /// The HTTP API.
-    Http,
-    /// The S3 API.
-    S3,
-    /// The DynamoDB API.
-    DynamoDb,
-}
-
-impl ClientInterface {
-    /// Returns the name in logs, traces and metrics.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Quic => "quic",
-            Self::Http => "http",
-            Self::S3 => "s3",
-            Self::DynamoDb => "dynamodb",
-        }
+named_enum! {
+    /// The interface through which a client sent a request.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub enum ClientInterface {
+        /// The native protocol of the Rust client and the command line.
+        Quic = "quic",
+        /// The HTTP API.
+        Http = "http",
+        /// The S3 API.
+        S3 = "s3",
+        /// The DynamoDB API.
+        DynamoDb = "dynamodb",
     }
 }
 

@@ -50,17 +50,7 @@ pub struct LogPosition {
 pub struct LogTime(u64);
 
 impl LogTime {
-    /// Wraps a raw reading.
-    #[must_use]
-    pub const fn from_millis(millis: u64) -> Self {
-        Self(millis)
-    }
-
-    /// Returns the raw reading.
-    #[must_use]
-    pub const fn as_millis(self) -> u64 {
-        self.0
-    }
+    raw_conversions!(from_millis, as_millis, u64);
 
     /// Returns the reading `duration` later, saturating on overflow.
     #[must_use]

@@ -8,92 +8,51 @@ use super::CursorError;
 use super::request::StoredCopy;
 use crate::types::{ExpiryError, TableKindError};
 
-/// The category of a failed request. The HTTP API maps it to a status code, and the CLI to an exit code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum FailureCode {
-    /// The request is invalid, and a retry cannot succeed.
-    BadInput,
-    /// The value, key or item exceeds a size limit.
-    TooLarge,
-    /// The sender's certificate does not authorize the request.
-    NotAllowed,
-    /// The node is overloaded. Retry with backoff.
-    Overloaded,
-    /// Fewer replicas replied than the quorum requires. A write may still take effect.
-    QuorumNotMet,
-    /// The deadline passed before enough replicas replied. A write may still take effect.
-    TimedOut,
-    /// The sender's layout differs from this node's. Nothing was applied; fetch the current layout and retry.
-    Stale,
-    /// The node does not belong to a cluster yet.
-    Uninitialized,
-    /// The node cannot read its own copy of the item, or its clock is too skewed for a last-writer-wins write. Another
-    /// owner may be able to serve the request.
-    Unreadable,
-    /// The node is stopping.
-    Stopping,
-    /// The node does not support the frame's kind or one of its critical flags.
-    Unsupported,
-    /// The request conflicts with existing state, such as a second request to create the cluster with a different
-    /// definition.
-    Conflict,
-    /// The node's disk is too full for new values. Nothing was applied; another node may accept the write.
-    DiskFull,
-    /// The retry is too old to deduplicate, so the write was not executed again. An earlier attempt may have been
-    /// applied. Read the item, and write it with a new write ID if necessary.
-    OutcomeUnknown,
-    /// The write would exceed the limit on the number or size of the item's siblings. This attempt was not applied.
-    /// Read the item, and write with the causal context of that read.
-    TooManySiblings,
-    /// Too few owners of a linearizable item were available. This attempt of the write was not applied and never will
-    /// be.
-    NotApplied,
+named_enum! {
+    /// The category of a failed request. The HTTP API maps it to a status code, and the CLI to an exit code.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    pub enum FailureCode {
+        /// The request is invalid, and a retry cannot succeed.
+        BadInput = "bad_input",
+        /// The value, key or item exceeds a size limit.
+        TooLarge = "too_large",
+        /// The sender's certificate does not authorize the request.
+        NotAllowed = "not_allowed",
+        /// The node is overloaded. Retry with backoff.
+        Overloaded = "overloaded",
+        /// Fewer replicas replied than the quorum requires. A write may still take effect.
+        QuorumNotMet = "quorum_not_met",
+        /// The deadline passed before enough replicas replied. A write may still take effect.
+        TimedOut = "timed_out",
+        /// The sender's layout differs from this node's. Nothing was applied; fetch the current layout and retry.
+        Stale = "stale_layout",
+        /// The node does not belong to a cluster yet.
+        Uninitialized = "uninitialized",
+        /// The node cannot read its own copy of the item, or its clock is too skewed for a last-writer-wins write.
+        /// Another owner may be able to serve the request.
+        Unreadable = "unreadable",
+        /// The node is stopping.
+        Stopping = "stopping",
+        /// The node does not support the frame's kind or one of its critical flags.
+        Unsupported = "unsupported",
+        /// The request conflicts with existing state, such as a second request to create the cluster with a different
+        /// definition.
+        Conflict = "conflict",
+        /// The node's disk is too full for new values. Nothing was applied; another node may accept the write.
+        DiskFull = "disk_full",
+        /// The retry is too old to deduplicate, so the write was not executed again. An earlier attempt may have been
+        /// applied. Read the item, and write it with a new write ID if necessary.
+        OutcomeUnknown = "outcome_unknown",
+        /// The write would exceed the limit on the number or size of the item's siblings. This attempt was not applied.
+        /// Read the item, and write with the causal context of that read.
+        TooManySiblings = "too_many_siblings",
+        /// Too few owners of a linearizable item were available. This attempt of the write was not applied and never
+        /// will be.
+        NotApplied = "not_applied",
+    }
 }
 
 impl FailureCode {
-    /// All failure codes, so that metrics can report zero for codes that have not occurred.
-    pub const ALL: [Self; 16] = [
-        Self::BadInput,
-        Self::TooLarge,
-        Self::NotAllowed,
-        Self::Overloaded,
-        Self::QuorumNotMet,
-        Self::TimedOut,
-        Self::Stale,
-        Self::Uninitialized,
-        Self::Unreadable,
-        Self::Stopping,
-        Self::Unsupported,
-        Self::Conflict,
-        Self::DiskFull,
-        Self::OutcomeUnknown,
-        Self::TooManySiblings,
-        Self::NotApplied,
-    ];
-
-    /// Returns the code's name as it appears in error responses and metrics.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::BadInput => "bad_input",
-            Self::TooLarge => "too_large",
-            Self::NotAllowed => "not_allowed",
-            Self::Overloaded => "overloaded",
-            Self::QuorumNotMet => "quorum_not_met",
-            Self::TimedOut => "timed_out",
-            Self::Stale => "stale_layout",
-            Self::Uninitialized => "uninitialized",
-            Self::Unreadable => "unreadable",
-            Self::Stopping => "stopping",
-            Self::Unsupported => "unsupported",
-            Self::Conflict => "conflict",
-            Self::DiskFull => "disk_full",
-            Self::OutcomeUnknown => "outcome_unknown",
-            Self::TooManySiblings => "too_many_siblings",
-            Self::NotApplied => "not_applied",
-        }
-    }
-
     /// Returns whether an `Update` that failed with this code may have been applied or may still be. Any other code
     /// rules that out for the failed attempt, but says nothing about other attempts of the write.
     #[must_use]

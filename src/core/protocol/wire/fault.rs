@@ -5,41 +5,26 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A part of a node that the health check watches.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NodeComponent {
-    /// The disk of the data directory.
-    DataDisk,
-    /// The disk of the chunk directory.
-    ChunkDisk,
-    /// Single reads of the database. One bad sector is enough for a fault.
-    DatabaseReads,
-    /// The supply of file descriptors.
-    Descriptors,
-    /// The shard threads, the control thread and the HTTP threads.
-    Threads,
-    /// The flushes and compactions of the database. RocksDB stalls writes while they are behind.
-    Compactions,
+named_enum! {
+    /// A part of a node that the health check watches.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+    pub enum NodeComponent {
+        /// The disk of the data directory.
+        DataDisk = "data_disk",
+        /// The disk of the chunk directory.
+        ChunkDisk = "chunk_disk",
+        /// Single reads of the database. One bad sector is enough for a fault.
+        DatabaseReads = "database_reads",
+        /// The supply of file descriptors.
+        Descriptors = "descriptors",
+        /// The shard threads, the control thread and the HTTP threads.
+        Threads = "threads",
+        /// The flushes and compactions of the database. RocksDB stalls writes while they are behind.
+        Compactions = "compactions",
+    }
 }
 
 impl NodeComponent {
-    /// All components.
-    pub const ALL: [Self; 6] =
-        [Self::DataDisk, Self::ChunkDisk, Self::DatabaseReads, Self::Descriptors, Self::Threads, Self::Compactions];
-
-    /// Returns the name in metric labels.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::DataDisk => "data_disk",
-            Self::ChunkDisk => "chunk_disk",
-            Self::DatabaseReads => "database_reads",
-            Self::Descriptors => "descriptors",
-            Self::Threads => "threads",
-            Self::Compactions => "compactions",
-        }
-    }
-
     /// Returns whether a fault makes the node unhealthy. Otherwise the node serves with the copies of other owners.
     #[must_use]
     pub const fn is_essential(self) -> bool {
