@@ -177,9 +177,10 @@ pub struct AckedWrite {
 }
 
 /// A read result that violates consistency, given the recorded history of writes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Anomaly {
     /// The read shows a value that had already been replaced.
+    #[error("{write} is shown after {replaced_by} replaced it")]
     Resurrected {
         /// The put whose value the read returned although it had been replaced.
         write: AckedWrite,
@@ -187,14 +188,19 @@ pub enum Anomaly {
         replaced_by: AckedWrite,
     },
     /// The read lacks an acknowledged value that no write can have replaced.
+    #[error("{0} is missing, and no write can have replaced it")]
     Lost(AckedWrite),
     /// The read shows a value that no client wrote to the item.
+    #[error("value {0} is shown but was never written")]
     Phantom(u64),
     /// The read returned a value that had expired according to the clocks of all nodes.
+    #[error("value {0} is shown after its expiry")]
     Expired(u64),
     /// The read shows a value with an expiry that no client has set, or that a touch had already changed.
+    #[error("value {0} is shown with the wrong expiry {1:?}")]
     WrongExpiry(u64, Option<u64>),
     /// The read shows a value twice.
+    #[error("value {0} is shown twice")]
     Duplicate(u64),
 }
 
@@ -403,18 +409,3 @@ impl fmt::Display for AckedWrite {
         write!(f, " (began at {}, acknowledged at {})", self.began, self.acked)
     }
 }
-
-impl fmt::Display for Anomaly {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Resurrected { write, replaced_by } => write!(f, "{write} is shown after {replaced_by} replaced it"),
-            Self::Lost(write) => write!(f, "{write} is missing, and no write can have replaced it"),
-            Self::Phantom(value) => write!(f, "value {value} is shown but was never written"),
-            Self::Expired(value) => write!(f, "value {value} is shown after its expiry"),
-            Self::WrongExpiry(value, time) => write!(f, "value {value} is shown with the wrong expiry {time:?}"),
-            Self::Duplicate(value) => write!(f, "value {value} is shown twice"),
-        }
-    }
-}
-
-impl std::error::Error for Anomaly {}

@@ -8,14 +8,7 @@ use crate::types::{TableClass, TableGrant};
 
 /// The grants of an [`AccessPolicy`], arranged for lookups that neither allocate nor visit revoked grants.
 #[derive(Debug, Default)]
-pub struct GrantIndex(BTreeMap<String, PrincipalGrants>);
-
-#[derive(Debug, Default)]
-struct PrincipalGrants {
-    tables: Patterns,
-    buckets: Patterns,
-    dynamodb: Patterns,
-}
+pub struct GrantIndex(BTreeMap<String, BTreeMap<ResourceKind, Patterns>>);
 
 /// The grants of one principal on one type of resource.
 #[derive(Debug, Default)]
@@ -30,12 +23,7 @@ impl GrantIndex {
     pub fn new(policy: &AccessPolicy) -> Self {
         let mut index = Self::default();
         for (principal, pattern, level) in policy.grants() {
-            let grants = index.0.entry(principal.to_string()).or_default();
-            let patterns = match pattern.kind {
-                ResourceKind::Table => &mut grants.tables,
-                ResourceKind::Bucket => &mut grants.buckets,
-                ResourceKind::DynamoDb => &mut grants.dynamodb,
-            };
+            let patterns = index.0.entry(principal.to_string()).or_default().entry(pattern.kind).or_default();
             let name = pattern.name.clone().into_bytes();
             if pattern.is_prefix {
                 patterns.prefixes.push((name, level));
@@ -49,13 +37,10 @@ impl GrantIndex {
     /// Returns whether a grant to `principal` or to `*` gives at least `level` on `resource`.
     #[must_use]
     pub fn allowed(&self, principal: &str, resource: Resource<'_>, level: AccessLevel) -> bool {
-        let matches = |kind, name: &[u8]| {
-            [principal, WILDCARD].into_iter().filter_map(|principal| self.0.get(principal)).any(|grants| {
-                let Patterns { names, prefixes } = match kind {
-                    ResourceKind::Table => &grants.tables,
-                    ResourceKind::Bucket => &grants.buckets,
-                    ResourceKind::DynamoDb => &grants.dynamodb,
-                };
+        let matches = |kind: ResourceKind, name: &[u8]| {
+            let mut patterns =
+                [principal, WILDCARD].into_iter().filter_map(|principal| self.0.get(principal)?.get(&kind));
+            patterns.any(|Patterns { names, prefixes }| {
                 names.get(name).is_some_and(|granted| *granted >= level)
                     || prefixes.iter().any(|(prefix, granted)| *granted >= level && name.starts_with(prefix))
             })

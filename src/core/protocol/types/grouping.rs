@@ -43,10 +43,8 @@ impl Grouping {
 #[must_use]
 pub fn end_of_prefix(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return Bytes::new() };
-    let mut end = prefix.get(..=last).unwrap_or_default().to_vec();
-    if let Some(byte) = end.last_mut() {
-        *byte += 1;
-    }
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
     end.into()
 }
 

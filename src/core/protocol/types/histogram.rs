@@ -12,7 +12,6 @@
 
 #![expect(clippy::disallowed_types, reason = "counts are integers; floating point is only for display")]
 
-use core::fmt;
 use core::marker::PhantomData;
 use core::time::Duration;
 
@@ -20,7 +19,7 @@ use core::time::Duration;
 const BUCKETS_MAX: usize = 20;
 
 /// The unit and bucket bounds of a histogram.
-pub trait Scale {
+pub trait Scale: Copy + Default {
     /// The inclusive upper bounds of the buckets, ascending, in the recording unit.
     const BOUNDS: &'static [u64];
     /// The number of recording units per display unit, such as nanoseconds per second.
@@ -28,7 +27,7 @@ pub trait Scale {
 }
 
 /// The histogram scale for durations, recorded in nanoseconds and displayed in seconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Seconds;
 
 impl Scale for Seconds {
@@ -57,7 +56,7 @@ impl Scale for Seconds {
 }
 
 /// The histogram scale for batch sizes, such as inputs per event-loop turn or writes per commit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BatchSizes;
 
 impl Scale for BatchSizes {
@@ -66,7 +65,7 @@ impl Scale for BatchSizes {
 }
 
 /// The histogram scale for the number of siblings of an item, up to the limit for client writes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SiblingCounts;
 
 impl Scale for SiblingCounts {
@@ -75,6 +74,7 @@ impl Scale for SiblingCounts {
 }
 
 /// A histogram with the fixed buckets of the scale `S`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Histogram<S> {
     counts: [u64; BUCKETS_MAX],
     /// The sum of all samples. In nanoseconds, 1,000 one-second requests per second would overflow a `u64` in half a
@@ -136,36 +136,6 @@ impl Histogram<Seconds> {
     /// Records one duration.
     pub fn record_time(&mut self, time: Duration) {
         self.record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
-    }
-}
-
-// These traits are implemented by hand because deriving them would add bounds on the marker type `S`.
-
-impl<S> Default for Histogram<S> {
-    fn default() -> Self {
-        Self { counts: [0; BUCKETS_MAX], sum: 0, scale: PhantomData }
-    }
-}
-
-impl<S> Clone for Histogram<S> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<S> Copy for Histogram<S> {}
-
-impl<S> PartialEq for Histogram<S> {
-    fn eq(&self, other: &Self) -> bool {
-        self.counts == other.counts && self.sum == other.sum
-    }
-}
-
-impl<S> Eq for Histogram<S> {}
-
-impl<S> fmt::Debug for Histogram<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Histogram").field("counts", &self.counts).field("sum", &self.sum).finish_non_exhaustive()
     }
 }
 
