@@ -23,12 +23,6 @@ struct GateState {
 }
 
 impl ReadGate {
-    /// Creates a backpressure gate that initially allows streams to be read.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Pauses the QUIC stream readers that share this gate before their next read.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::Release);

@@ -10,7 +10,6 @@ use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, encode_control};
 use tokio::time::Instant;
 
 use crate::backpressure::ReadGate;
-use crate::close_code::describe_close;
 use crate::frame_stream::{
     BacklogDetector, BulkWriter, FrameSender, NormalWriter, ReadControl, SendError, SendQueueReceiver, StreamClass,
     WeakSender, bulk_announcement, read_frames,
@@ -18,7 +17,7 @@ use crate::frame_stream::{
 use crate::server_session::check_supported;
 use crate::session::{Peer, Session};
 use crate::session_error::SessionError;
-use crate::session_lifetime::{SessionLifetime, SessionSide};
+use crate::session_lifetime::SessionLifetime;
 use crate::settings::ConnectionPurpose;
 use crate::stats::{TransportEvent, TransportStats};
 
@@ -64,7 +63,7 @@ pub(crate) trait ReplyHandler {
     /// Handles a reply. An unsupported reply is delivered as an `Error` frame.
     fn on_frame(&self, frame: Frame);
     /// Handles a QUIC datagram. Only connections for gossip and administration carry datagrams.
-    fn on_datagram(&self, datagram: Bytes);
+    fn on_datagram(&self, _datagram: Bytes) {}
     /// Handles progress with frames that wait for the link.
     fn on_link_event(&self, _event: LinkEvent) {}
 }
@@ -90,9 +89,7 @@ impl Session {
     pub async fn into_client(self) -> Result<(SessionSenders, ClientSession), SessionError> {
         let frame_bytes_max = self.frame_bytes_max();
         let sent_bytes_max = self.sent_bytes_max();
-        let connection = self.peer.connection();
-        let opened = connection.open_bi().await;
-        let (mut send, receive) = opened.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))?;
+        let (mut send, receive) = self.peer.connection().open_bi().await?;
         if let Err(error) = send.set_priority(StreamClass::Bulk.priority()) {
             tracing::debug!(peer = ?self.peer, %error, "cannot set the priority of a closed stream");
         }
@@ -104,7 +101,7 @@ impl Session {
         let (bulk, bulk_queue) = FrameSender::with_quota(StreamClass::Bulk, None);
         bulk.limit_frames(sent_bytes_max);
         let streams = [(self.send, self.receive, normal_queue), (send, receive, bulk_queue)];
-        let lifetime = SessionLifetime::start(&self.peer, SessionSide::Client, self.reloads);
+        let lifetime = SessionLifetime::start(&self.peer, quinn::Side::Client, self.reloads);
         let peer = self.peer;
         let purpose = self.options.purpose;
         let client_session =

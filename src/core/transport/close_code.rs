@@ -37,10 +37,7 @@ impl CloseCode {
 
 /// Closes a connection with a code and a reason, which is truncated to [`REASON_BYTES_MAX`] and shown by the peer.
 pub fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
-    let mut end = reason.len().min(REASON_BYTES_MAX);
-    while !reason.is_char_boundary(end) {
-        end -= 1;
-    }
+    let end = reason.floor_char_boundary(REASON_BYTES_MAX);
     connection.close(code.as_var_int(), &reason.as_bytes()[..end]);
 }
 

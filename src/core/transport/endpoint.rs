@@ -15,10 +15,9 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
-use quinn::crypto::{CryptoError, HmacKey};
-use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig};
-use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
-use rustls::crypto::tls13::{Hkdf, OkmBlock};
+use quinn::EndpointConfig;
+use quinn_proto::RandomConnectionIdGenerator;
+use ring::hmac;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::settings::UDP_PAYLOAD_BYTES_MAX;
@@ -104,12 +103,10 @@ pub fn bind(
 }
 
 fn endpoint_config(secret: Option<&NodeSecret>) -> EndpointConfig {
-    let mut config = match secret {
-        Some(secret) => EndpointConfig::new(Arc::new(ResetKey::new(secret))),
-        None => EndpointConfig::default(),
-    };
-    if secret.is_some() {
-        config.cid_generator(|| Box::new(RandomCidGenerator));
+    let mut config = EndpointConfig::default();
+    if let Some(secret) = secret {
+        config.reset_key(Arc::new(reset_key(secret)));
+        config.cid_generator(|| Box::new(RandomConnectionIdGenerator::new(CONNECTION_ID_BYTES)));
     }
     config.max_udp_payload_size(UDP_PAYLOAD_BYTES_MAX).expect("QUIC allows payloads from 1,200 bytes up");
     config
@@ -145,60 +142,8 @@ fn warn_if_buffer_small(which: &str, setting: &str, reported: usize, address: So
     }
 }
 
-/// The HMAC-SHA256 key for QUIC stateless reset tokens, derived from the node secret with the TLS crypto provider.
-struct ResetKey {
-    key: OkmBlock,
-    hkdf: &'static dyn Hkdf,
-}
-
-/// Length of an HMAC-SHA256 tag in bytes.
-const SIGNATURE_BYTES: usize = 32;
-/// Domain separation label for deriving the stateless reset key from the node secret.
-const RESET_KEY_LABEL: &[u8] = b"quorate stateless reset";
-
-impl ResetKey {
-    fn new(secret: &NodeSecret) -> Self {
-        let suite = TLS13_AES_128_GCM_SHA256.tls13().expect("the suite is a TLS 1.3 suite");
-        let hkdf = suite.hkdf_provider;
-        let derived = hkdf.hmac_sign(&OkmBlock::new(secret.0.as_slice()), RESET_KEY_LABEL);
-        Self { key: OkmBlock::new(derived.as_ref()), hkdf }
-    }
-}
-
-impl HmacKey for ResetKey {
-    fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
-        signature_out.copy_from_slice(self.hkdf.hmac_sign(&self.key, data).as_ref());
-    }
-
-    fn signature_len(&self) -> usize {
-        SIGNATURE_BYTES
-    }
-
-    fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
-        let expected = self.hkdf.hmac_sign(&self.key, data);
-        let expected = expected.as_ref();
-        // Compare in constant time to avoid a timing side channel.
-        let differing = expected.iter().zip(signature).fold(0, |bits, (a, b)| bits | (a ^ b));
-        if differing == 0 && signature.len() == expected.len() { Ok(()) } else { Err(CryptoError) }
-    }
-}
-
-/// A generator of unsigned random connection IDs, so that IDs from before a restart also trigger a stateless reset.
-#[derive(Debug)]
-struct RandomCidGenerator;
-
-impl ConnectionIdGenerator for RandomCidGenerator {
-    fn generate_cid(&mut self) -> ConnectionId {
-        let mut bytes = [0; CONNECTION_ID_BYTES];
-        getrandom::fill(&mut bytes).expect("the OS random number generator is available after startup");
-        ConnectionId::new(&bytes)
-    }
-
-    fn cid_len(&self) -> usize {
-        CONNECTION_ID_BYTES
-    }
-
-    fn cid_lifetime(&self) -> Option<std::time::Duration> {
-        None
-    }
+/// Derives the key for the tokens of QUIC stateless resets.
+fn reset_key(secret: &NodeSecret) -> hmac::Key {
+    let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.0.as_slice()), b"quorate stateless reset");
+    hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
 }

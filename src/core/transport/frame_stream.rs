@@ -44,7 +44,6 @@ use self::queued_frame::QueuedFrame;
 use self::unacked::UnackedBytes;
 pub(crate) use self::window::SharedWindow;
 use crate::backpressure::ReadGate;
-use crate::close_code::describe_close;
 use crate::memory_budget::ClientQuota;
 use crate::partial_frame::PartialFrame;
 use crate::session_error::SessionError;
@@ -416,14 +415,14 @@ impl SendQueue {
 
 fn write_error(error: quinn::WriteError) -> SessionError {
     match error {
-        quinn::WriteError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
+        quinn::WriteError::ConnectionLost(error) => error.into(),
         error => SessionError::ConnectionLost(format!("the peer stopped reading the stream: {error}")),
     }
 }
 
-fn read_error(error: quinn::ReadError) -> SessionError {
+pub(crate) fn read_error(error: quinn::ReadError) -> SessionError {
     match error {
-        quinn::ReadError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
+        quinn::ReadError::ConnectionLost(error) => error.into(),
         error => SessionError::ConnectionLost(format!("the peer aborted the stream: {error}")),
     }
 }
@@ -563,7 +562,7 @@ impl<'a> ReadControl<'a> {
 async fn wait_or_closed(ready: impl Future<Output = ()>, connection: &quinn::Connection) -> Result<(), SessionError> {
     tokio::select! {
         () = ready => Ok(()),
-        error = connection.closed() => Err(SessionError::ConnectionLost(describe_close(&error))),
+        error = connection.closed() => Err(error.into()),
     }
 }
 

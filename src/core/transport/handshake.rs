@@ -24,7 +24,7 @@ use quorate_protocol::wire::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use crate::close_code::describe_close;
+use crate::frame_stream;
 use crate::session::{Peer, PeerCertificate, Session, SessionOptions, SessionQuotas};
 use crate::session_error::SessionError;
 use crate::settings::{ConnectionPurpose, enlarge_windows};
@@ -49,8 +49,7 @@ pub trait AuthPolicy {
 
     /// Decides whether to accept a peer, based on its handshake message and address. Detects problems that a
     /// certificate cannot show, such as two data directories that use the same node ID.
-    fn authorize_hello(&self, identity: &Identity, hello: &Hello, remote: SocketAddr) -> Result<(), String> {
-        let _: (&Identity, &Hello, SocketAddr) = (identity, hello, remote);
+    fn authorize_hello(&self, _identity: &Identity, _hello: &Hello, _remote: SocketAddr) -> Result<(), String> {
         Ok(())
     }
 }
@@ -69,8 +68,7 @@ pub async fn accept(
     options: SessionOptions,
     stats: &TransportStats,
 ) -> Result<Session, SessionError> {
-    let expires_at = Instant::now() + options.handshake_timeout;
-    let result = accept_until(incoming, our_hello, policy, options, expires_at).await;
+    let result = accept_uncounted(incoming, our_hello, policy, options).await;
     stats.record(match &result {
         Ok(_) => TransportEvent::Session,
         Err(error) if error.is_malformed() => TransportEvent::Malformed,
@@ -79,24 +77,20 @@ pub async fn accept(
     result
 }
 
-async fn accept_until(
+async fn accept_uncounted(
     incoming: quinn::Incoming,
     our_hello: &Hello,
     policy: &impl AuthPolicy,
     mut options: SessionOptions,
-    expires_at: Instant,
 ) -> Result<Session, SessionError> {
-    let lost = |error| SessionError::ConnectionLost(describe_close(&error));
-    let connecting = incoming.accept().map_err(lost)?;
-    let connection = timeout_at(expires_at, connecting)
-        .await
-        .map_err(|_| SessionError::Unreachable(options.handshake_timeout))?
-        .map_err(lost)?;
+    let expires_at = Instant::now() + options.handshake_timeout;
+    let unreachable = SessionError::Unreachable(options.handshake_timeout);
+    let connection = timeout_at(expires_at, incoming.accept()?).await.or(Err(unreachable))??;
     let handshake = async {
         let certificate = PeerCertificate::from_connection(&connection)?;
         let identity = certificate.identity.clone();
         policy.authorize(&identity).map_err(SessionError::Unauthorized)?;
-        let (mut send, mut receive) = connection.accept_bi().await.map_err(lost)?;
+        let (mut send, mut receive) = connection.accept_bi().await?;
         let (header, hello) = read_hello(&mut receive).await?;
         let our_hello = &hello_for(&identity.role, our_hello);
         let version = negotiate(our_hello, &hello, &identity)?;
@@ -135,18 +129,15 @@ pub async fn connect(
     options: SessionOptions,
 ) -> Result<Session, SessionError> {
     let expires_at = Instant::now() + options.handshake_timeout;
-    let lost = |error| SessionError::ConnectionLost(describe_close(&error));
     let connecting = endpoint
         .connect_with(config, address, SERVER_NAME)
         .map_err(|error| SessionError::Connect(error.to_string()))?;
-    let connection = timeout_at(expires_at, connecting)
-        .await
-        .map_err(|_| SessionError::Unreachable(options.handshake_timeout))?
-        .map_err(lost)?;
+    let unreachable = SessionError::Unreachable(options.handshake_timeout);
+    let connection = timeout_at(expires_at, connecting).await.or(Err(unreachable))??;
     let handshake = async {
         let certificate = PeerCertificate::from_connection(&connection)?;
         let identity = certificate.identity.clone();
-        let (mut send, mut receive) = connection.open_bi().await.map_err(lost)?;
+        let (mut send, mut receive) = connection.open_bi().await?;
         write_hello(&mut send, our_hello, options.purpose).await?;
         let (_, hello) = read_hello(&mut receive).await.map_err(|error| match error {
             SessionError::ConnectionLost(reason) if reason.ends_with(RETIRED_REFUSAL) => SessionError::RetiredRelease,
@@ -179,7 +170,7 @@ async fn write_hello(send: &mut SendStream, hello: &Hello, purpose: ConnectionPu
     let header = if purpose == ConnectionPurpose::Client { header.as_data_session() } else { header };
     let frame = Frame::new(header, encode_control(hello)).to_bytes();
     send.write_chunk(frame).await.map_err(|error| match error {
-        quinn::WriteError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
+        quinn::WriteError::ConnectionLost(error) => error.into(),
         error => SessionError::ConnectionLost(format!("failed to send the handshake hello: {error}")),
     })
 }
@@ -207,12 +198,7 @@ async fn read_hello(receive: &mut RecvStream) -> Result<(Header, Hello), Session
 fn read_error(error: quinn::ReadExactError) -> SessionError {
     match error {
         quinn::ReadExactError::FinishedEarly(_) => WireError::Truncated("hello").into(),
-        quinn::ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error)) => {
-            SessionError::ConnectionLost(describe_close(&error))
-        }
-        quinn::ReadExactError::ReadError(error) => {
-            SessionError::ConnectionLost(format!("the peer aborted the stream: {error}"))
-        }
+        quinn::ReadExactError::ReadError(error) => frame_stream::read_error(error),
     }
 }
 

@@ -80,9 +80,7 @@ pub trait LinkOwner {
     /// Called when the connection to the node goes down. Requests in flight will never receive a reply.
     fn on_down(&self, reason: &str);
     /// Called for each QUIC datagram received. Only connections for gossip and administration carry datagrams.
-    fn on_datagram(&self, datagram: Bytes) {
-        drop(datagram);
-    }
+    fn on_datagram(&self, _datagram: Bytes) {}
     /// Called when the connection makes progress with frames that wait for the link.
     fn on_link_event(&self, _event: LinkEvent) {}
     /// Returns the quota for the small requests that wait for the link, if it shares one with other links.

@@ -120,9 +120,9 @@ impl PendingCalls {
             tracing::trace!(correlation = frame.header.correlation, "ignoring a late reply");
             return;
         };
-        if let CallState::Waiting(waker) = std::mem::replace(&mut slot.state, CallState::Replied(frame)) {
+        if let CallState::Waiting(Some(waker)) = std::mem::replace(&mut slot.state, CallState::Replied(frame)) {
             drop(table);
-            wake(waker);
+            waker.wake();
         }
     }
 
@@ -132,11 +132,11 @@ impl PendingCalls {
         let mut wakers = Vec::new();
         for (_, slot) in &mut self.lock().slots {
             if let CallState::Waiting(waker) = &mut slot.state {
-                wakers.push(waker.take());
+                wakers.extend(waker.take());
                 slot.state = CallState::Lost(reason.clone());
             }
         }
-        wakers.into_iter().for_each(wake);
+        wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Returns the number of registered calls.
@@ -192,26 +192,14 @@ impl Future for PendingCall {
 
 impl Drop for PendingCall {
     fn drop(&mut self) {
-        let mut table = self.calls.lock();
-        if table.slot_mut(self.correlation).is_some()
-            && let Some(slot) = slot_index(self.correlation)
-        {
-            let canceled = table.slots.try_remove(slot);
-            drop(table);
-            // Free any unclaimed reply outside the lock.
-            drop(canceled);
-        }
+        let canceled = slot_index(self.correlation).and_then(|slot| self.calls.lock().slots.try_remove(slot));
+        // Free any unclaimed reply outside the lock.
+        drop(canceled);
     }
 }
 
 fn slot_index(correlation: u64) -> Option<usize> {
     usize::try_from(correlation & u64::from(u32::MAX)).ok()
-}
-
-fn wake(waker: Option<Waker>) {
-    if let Some(waker) = waker {
-        waker.wake();
-    }
 }
 
 #[cfg(test)]

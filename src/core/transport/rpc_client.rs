@@ -95,8 +95,4 @@ impl ReplyHandler for ReplyRouter {
     fn on_frame(&self, frame: Frame) {
         self.calls.complete(frame);
     }
-
-    fn on_datagram(&self, datagram: Bytes) {
-        drop(datagram);
-    }
 }

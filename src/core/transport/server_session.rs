@@ -12,7 +12,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, Kind, PROTOCOL_VERSION};
 
 use crate::backpressure::ReadGate;
-use crate::close_code::describe_close;
 use crate::frame_stream::{
     ANNOUNCEMENT_CORRELATION, BulkWriter, FrameSender, NormalWriter, ReadControl, ReadProgress, SendError,
     SendQueueReceiver, SharedWindow, StreamClass, WeakSender, read_frames,
@@ -21,7 +20,7 @@ use crate::memory_budget::ClientQuota;
 use crate::partial_frame::PartialFrame;
 use crate::session::{Peer, Session, SessionQuotas};
 use crate::session_error::SessionError;
-use crate::session_lifetime::{SessionLifetime, SessionSide};
+use crate::session_lifetime::SessionLifetime;
 use crate::settings::ConnectionPurpose;
 use crate::stats::{TransportEvent, TransportStats};
 
@@ -31,8 +30,7 @@ pub use crate::frame_stream::failure_frame;
 pub trait RequestHandler {
     /// Returns whether a request should be processed, before it is validated. An implementation that returns `false`
     /// must send the rejection itself.
-    fn admit(&self, peer: &Peer, sender: &FrameSender, correlation: u64) -> bool {
-        let _: (&Peer, &FrameSender, u64) = (peer, sender, correlation);
+    fn admit(&self, _peer: &Peer, _sender: &FrameSender, _correlation: u64) -> bool {
         true
     }
 
@@ -40,14 +38,10 @@ pub trait RequestHandler {
     fn on_frame(&self, peer: &Peer, sender: &FrameSender, frame: Frame);
 
     /// Observes a request that the sender's role does not permit. The session sends the rejection.
-    fn on_denied(&self, peer: &Peer, frame: &Frame) {
-        let _: (&Peer, &Frame) = (peer, frame);
-    }
+    fn on_denied(&self, _peer: &Peer, _frame: &Frame) {}
 
     /// Handles a QUIC datagram. Only connections for gossip and administration carry datagrams.
-    fn on_datagram(&self, peer: &Peer, datagram: Bytes) {
-        let _: (&Peer, Bytes) = (peer, datagram);
-    }
+    fn on_datagram(&self, _peer: &Peer, _datagram: Bytes) {}
 }
 
 impl<F: Fn(&Peer, &FrameSender, Frame)> RequestHandler for F {
@@ -115,7 +109,7 @@ impl Session {
         let frame_bytes_max = self.frame_bytes_max();
         let sent_bytes_max = self.sent_bytes_max();
         let _tracked = stats.track(&self.peer);
-        let lifetime = SessionLifetime::start(&self.peer, SessionSide::Server, self.reloads);
+        let lifetime = SessionLifetime::start(&self.peer, quinn::Side::Server, self.reloads);
         let (sender, queue) = match self.quotas.member_queue.clone() {
             Some(quota) => FrameSender::for_member(quota),
             None => FrameSender::with_quota(StreamClass::Normal, self.quotas.replies.clone()),
@@ -208,8 +202,7 @@ impl<H: RequestHandler> ServerSession<H> {
     async fn run(&self, task: ServerTask) -> Result<ServerTaskOutcome, SessionError> {
         match task {
             ServerTask::Accept => {
-                let accepted = self.peer.connection().accept_bi().await;
-                let (send, receive) = accepted.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))?;
+                let (send, receive) = self.peer.connection().accept_bi().await?;
                 Ok(ServerTaskOutcome::Accepted(send, receive))
             }
             ServerTask::Read(stream, sender) => self.read(stream, sender).await.map(|()| ServerTaskOutcome::Finished),

@@ -16,7 +16,7 @@ use quorate_protocol::types::limits::{
 use quorate_protocol::wire::{Hello, SenderRole};
 use rustls_pki_types::CertificateDer;
 
-use crate::close_code::{CloseCode, close, describe_close};
+use crate::close_code::{CloseCode, close};
 use crate::congestion::LinkMeter;
 use crate::frame_stream::SendError;
 use crate::memory_budget::{ClientQuota, MemoryBudget};
@@ -98,9 +98,7 @@ impl WeakPeer {
 struct PeerInner {
     connection: quinn::Connection,
     meter: Arc<LinkMeter>,
-    chain: Vec<CertificateDer<'static>>,
-    identity: Identity,
-    not_after: CertTime,
+    certificate: PeerCertificate,
     sender: SenderRole,
     hello: Hello,
     version: u8,
@@ -108,14 +106,13 @@ struct PeerInner {
 
 impl Peer {
     pub(crate) fn new(connection: quinn::Connection, certificate: PeerCertificate, hello: Hello, version: u8) -> Self {
-        let PeerCertificate { chain, identity, not_after } = certificate;
-        let sender = match identity.role {
+        let sender = match certificate.identity.role {
             Role::Node(_) => SenderRole::Node,
             Role::Client(_) => SenderRole::Client,
             Role::Admin(_) => SenderRole::Admin,
         };
         let meter = LinkMeter::of(&connection);
-        Self(Arc::new(PeerInner { connection, meter, chain, identity, not_after, sender, hello, version }))
+        Self(Arc::new(PeerInner { connection, meter, certificate, sender, hello, version }))
     }
 
     /// Returns a handle that does not keep the connection open.
@@ -156,19 +153,19 @@ impl Peer {
     /// Returns the identity in the peer's certificate.
     #[must_use]
     pub fn identity(&self) -> &Identity {
-        &self.0.identity
+        &self.0.certificate.identity
     }
 
     /// Returns the certificate chain that the peer presented.
     #[must_use]
     pub fn chain(&self) -> &[CertificateDer<'static>] {
-        &self.0.chain
+        &self.0.certificate.chain
     }
 
     /// Returns the expiry time of the peer's certificate.
     #[must_use]
     pub fn not_after(&self) -> CertTime {
-        self.0.not_after
+        self.0.certificate.not_after
     }
 
     /// Returns the peer's role, which determines the frame kinds that it may send.
@@ -180,7 +177,7 @@ impl Peer {
     /// Returns the peer's node ID, or `None` for a client or an administrator.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
-        match self.0.identity.role {
+        match self.0.certificate.identity.role {
             Role::Node(node) => Some(node),
             Role::Client(_) | Role::Admin(_) => None,
         }
@@ -214,13 +211,13 @@ impl Peer {
 
     /// Receives the next QUIC datagram. Only one task per connection may call this.
     pub(crate) async fn read_datagram(&self) -> Result<Bytes, SessionError> {
-        self.0.connection.read_datagram().await.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))
+        Ok(self.0.connection.read_datagram().await?)
     }
 }
 
 impl fmt::Debug for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Peer({} at {})", self.0.identity.role, self.0.connection.remote_address())
+        write!(f, "Peer({} at {})", self.0.certificate.identity.role, self.0.connection.remote_address())
     }
 }
 

@@ -7,7 +7,7 @@ use quorate_protocol::formats::FormatMismatch;
 use quorate_protocol::types::{ClusterId, NodeId};
 use quorate_protocol::wire::WireError;
 
-use crate::close_code::{CloseCode, close};
+use crate::close_code::{CloseCode, close, describe_close};
 use crate::settings::SESSION_AGE_MAX;
 
 /// The reason that a QUIC session could not be established or has ended.
@@ -113,6 +113,12 @@ pub enum SessionError {
     /// The local side no longer needs the QUIC connection.
     #[error("connection closed normally: the session is no longer needed")]
     Done,
+}
+
+impl From<quinn::ConnectionError> for SessionError {
+    fn from(error: quinn::ConnectionError) -> Self {
+        Self::ConnectionLost(describe_close(&error))
+    }
 }
 
 impl SessionError {

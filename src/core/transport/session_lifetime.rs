@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use quinn::Side;
 use quorate_pki::{CertTime, CredentialsWatch};
 use tokio::time::{Instant, sleep_until};
 
@@ -30,20 +31,11 @@ const RENEW_SPREAD_PERCENT: u32 = 10;
 /// the peer's certificate is about to expire.
 const RENEW_MIN: Duration = Duration::from_secs(1);
 
-/// The local side of a QUIC session: accepting or connecting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SessionSide {
-    /// The local process accepted the connection.
-    Server,
-    /// The local process initiated the connection.
-    Client,
-}
-
 /// The state for ending a QUIC connection when it gets too old, or when the peer's certificate expires or is no longer
 /// trusted after a credential reload.
 #[derive(Debug)]
 pub(crate) struct SessionLifetime {
-    side: SessionSide,
+    side: Side,
     peer: Peer,
     /// The time at which the QUIC connection must close. `limited_by_cert` is set if that is when the peer's
     /// certificate expires.
@@ -55,7 +47,7 @@ pub(crate) struct SessionLifetime {
 
 impl SessionLifetime {
     /// Starts tracking when a new QUIC connection must close because of its age or the peer's certificate.
-    pub(crate) fn start(peer: &Peer, side: SessionSide, reloads: Option<CredentialsWatch>) -> Self {
+    pub(crate) fn start(peer: &Peer, side: Side, reloads: Option<CredentialsWatch>) -> Self {
         let (duration, limited_by_cert) = max_duration(peer.not_after(), CertTime::now());
         Self { side, peer: peer.clone(), expires_at: Instant::now() + duration, limited_by_cert, duration, reloads }
     }
@@ -109,8 +101,8 @@ impl SessionLifetime {
         let Some(reloads) = &mut self.reloads else { return Ok(()) };
         let credentials = reloads.borrow_and_update().clone();
         let verified = match self.side {
-            SessionSide::Server => credentials.verify_client(self.peer.chain(), CertTime::now()),
-            SessionSide::Client => credentials.verify_node(self.peer.chain(), CertTime::now()),
+            Side::Server => credentials.verify_client(self.peer.chain(), CertTime::now()),
+            Side::Client => credentials.verify_node(self.peer.chain(), CertTime::now()),
         };
         verified.map(drop).map_err(SessionError::Peer)
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, Side, TransportConfig, VarInt};
 use quorate_protocol::wire::SenderRole;
 
 use crate::congestion::MeasuredCubicFactory;
@@ -96,13 +96,6 @@ const INCOMING_BYTES: u64 = 64 * 1024;
 /// Maximum bytes buffered for all connections that are not accepted yet.
 const INCOMING_BYTES_TOTAL: u64 = 16 * 1024 * 1024;
 
-/// The side of a QUIC connection (server or client) that a configuration applies to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Side {
-    Server,
-    Client,
-}
-
 /// Builds the QUIC configuration for accepting connections.
 #[must_use]
 pub fn server_config(crypto: QuicServerConfig, purpose: ConnectionPurpose) -> quinn::ServerConfig {
@@ -157,7 +150,7 @@ fn transport_config(purpose: ConnectionPurpose, side: Side) -> TransportConfig {
         // Without fairness, quinn stays with a stream until it has no data left, whatever the priority of the others.
         .send_fairness(true)
         .keep_alive_interval(Some(KEEP_ALIVE))
-        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT_MS))))
+        .max_idle_timeout(Some(IdleTimeout::try_from(IDLE_TIMEOUT).expect("the timeout is only seconds long")))
         .initial_rtt(INITIAL_RTT)
         .ack_frequency_config(Some(ack_frequency))
         .mtu_discovery_config(Some(discovery));
@@ -191,7 +184,4 @@ fn transport_config(purpose: ConnectionPurpose, side: Side) -> TransportConfig {
     config
 }
 
-/// [`IDLE_TIMEOUT`] in milliseconds.
-const IDLE_TIMEOUT_MS: u32 = 12_000;
-const _: () = assert!(IDLE_TIMEOUT.as_millis() == IDLE_TIMEOUT_MS as u128);
 const _: () = assert!(KEEP_ALIVE.as_secs() * 3 <= IDLE_TIMEOUT.as_secs());

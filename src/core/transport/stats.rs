@@ -12,12 +12,8 @@ use crate::Peer;
 /// The session, error and traffic counters of one QUIC endpoint.
 #[derive(Debug, Default)]
 pub struct TransportStats {
-    sessions: AtomicU64,
-    rejected: AtomicU64,
-    challenged: AtomicU64,
-    malformed: AtomicU64,
-    not_allowed: AtomicU64,
-    unsupported: AtomicU64,
+    /// The count of each [`TransportEvent`].
+    events: [AtomicU64; TransportEvent::Unsupported as usize + 1],
     traffic: Mutex<TrafficStats>,
 }
 
@@ -36,6 +32,7 @@ struct TrafficStats {
 pub(crate) enum TransportEvent {
     Session,
     Rejected,
+    Challenged,
     Malformed,
     NotAllowed,
     Unsupported,
@@ -43,14 +40,7 @@ pub(crate) enum TransportEvent {
 
 impl TransportStats {
     pub(crate) fn record(&self, event: TransportEvent) {
-        let counter = match event {
-            TransportEvent::Session => &self.sessions,
-            TransportEvent::Rejected => &self.rejected,
-            TransportEvent::Malformed => &self.malformed,
-            TransportEvent::NotAllowed => &self.not_allowed,
-            TransportEvent::Unsupported => &self.unsupported,
-        };
-        counter.fetch_add(1, Ordering::Relaxed);
+        self.events[event as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a pending handshake that was dropped in favor of a newer one.
@@ -60,7 +50,7 @@ impl TransportStats {
 
     /// Counts a connection attempt that was challenged to validate its source address.
     pub fn record_challenged(&self) {
-        self.challenged.fetch_add(1, Ordering::Relaxed);
+        self.record(TransportEvent::Challenged);
     }
 
     /// Includes a connection in the traffic stats. When the guard is dropped, its final counts are added to the totals.
@@ -80,14 +70,15 @@ impl TransportStats {
         for peer in traffic.open.values() {
             add_connection_stats(&mut totals, &peer.connection().stats());
         }
+        let count = |event: TransportEvent| self.events[event as usize].load(Ordering::Relaxed);
         QuicStats {
             connections: traffic.open.len() as u64,
-            sessions: self.sessions.load(Ordering::Relaxed),
-            sessions_rejected: self.rejected.load(Ordering::Relaxed),
-            handshakes_challenged: self.challenged.load(Ordering::Relaxed),
-            frames_malformed: self.malformed.load(Ordering::Relaxed),
-            frames_not_allowed: self.not_allowed.load(Ordering::Relaxed),
-            frames_unsupported: self.unsupported.load(Ordering::Relaxed),
+            sessions: count(TransportEvent::Session),
+            sessions_rejected: count(TransportEvent::Rejected),
+            handshakes_challenged: count(TransportEvent::Challenged),
+            frames_malformed: count(TransportEvent::Malformed),
+            frames_not_allowed: count(TransportEvent::NotAllowed),
+            frames_unsupported: count(TransportEvent::Unsupported),
             ..totals
         }
     }

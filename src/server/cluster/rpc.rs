@@ -136,7 +136,7 @@ impl SessionHandler for ControlContext {
         self.shared.on_peer_connected(session.peer());
         let stats = self.accept_policy.stats.clone();
         let renewals = self.credentials.subscribe();
-        let gate = ReadGate::new();
+        let gate = ReadGate::default();
         let handler =
             self.rate_limiter.clone().wrap(ControlHandler(self), gate.clone(), &session.peer().identity().role);
         session.reverify_on(renewals).serve(Some(gate), stats, handler).await

@@ -141,7 +141,7 @@ mod tests {
     async fn greedy_client_does_not_starve_admins_or_other_clients() {
         let limiter = RateLimiter::default();
         let count_admitted = |role: &Role, times: u32| {
-            let handler = limiter.wrap(|_: &Peer, _: &FrameSender, _: Frame| {}, ReadGate::new(), role);
+            let handler = limiter.wrap(|_: &Peer, _: &FrameSender, _: Frame| {}, ReadGate::default(), role);
             (0..times).filter(|_| handler.try_acquire(role).is_ok()).count()
         };
         let app = Role::client("app").unwrap();

@@ -181,7 +181,7 @@ pub(super) struct TestServer {
 impl TestServer {
     fn new(endpoint: &quinn::Endpoint) -> Self {
         let address = endpoint.local_addr().unwrap();
-        Self { address, gate: ReadGate::new(), stats: Arc::default(), close_reasons: Arc::default() }
+        Self { address, gate: ReadGate::default(), stats: Arc::default(), close_reasons: Arc::default() }
     }
 
     /// Waits until a session has closed, and asserts that a close reason contains `expected`.

@@ -206,7 +206,7 @@ async fn send_fails_immediately_when_a_paused_peer_fills_the_queue() {
 async fn paused_reader_detects_a_closed_connection() {
     let (fixture, server) = serve(|peer: &Peer, _: &FrameSender, _: Frame| peer.close(CloseCode::Done, "enough"));
     let (senders, client_session) = fixture.connect(client(), &server).await.unwrap().into_client().await.unwrap();
-    let gate = ReadGate::new();
+    let gate = ReadGate::default();
     gate.close();
     senders.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
     let received = ReplyRecorder::default();
