@@ -477,18 +477,9 @@ fn find_certificate_for_key(
 fn to_pem(certificate: &CertificateDer<'_>) -> String {
     use base64::Engine as _;
     let text = base64::engine::general_purpose::STANDARD.encode(certificate.as_ref());
-    let mut pem = String::from("-----BEGIN CERTIFICATE-----\n");
-    let mut rest = text.as_str();
     // RFC 7468: lines of 64 characters.
-    while let Some((line, tail)) = rest.split_at_checked(64) {
-        pem.extend([line, "\n"]);
-        rest = tail;
-    }
-    if !rest.is_empty() {
-        pem.extend([rest, "\n"]);
-    }
-    pem.push_str("-----END CERTIFICATE-----\n");
-    pem
+    let lines: Vec<_> = text.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
+    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
 #[cfg(test)]

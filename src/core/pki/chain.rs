@@ -22,8 +22,9 @@ pub(crate) enum CertUsage {
 /// A certificate chain verifier with its trusted roots, shared by all handshakes.
 #[derive(Debug)]
 pub(crate) struct ChainVerifier {
-    roots: Arc<RootCertStore>,
-    algorithms: WebPkiSupportedAlgorithms,
+    /// The trusted CA certificates.
+    pub(crate) roots: Arc<RootCertStore>,
+    pub(crate) algorithms: WebPkiSupportedAlgorithms,
     client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
@@ -56,15 +57,5 @@ impl ChainVerifier {
                 self.algorithms.all,
             ),
         }
-    }
-
-    /// Returns the trusted CA certificates.
-    pub(crate) const fn roots(&self) -> &Arc<RootCertStore> {
-        &self.roots
-    }
-
-    /// Returns the algorithms for verifying handshake signatures.
-    pub(crate) const fn algorithms(&self) -> &WebPkiSupportedAlgorithms {
-        &self.algorithms
     }
 }

@@ -160,7 +160,7 @@ impl Credentials {
     /// Returns the CAs that are trusted to sign peer certificates.
     #[must_use]
     pub fn roots(&self) -> &Arc<RootCertStore> {
-        self.verifier.roots()
+        &self.verifier.roots
     }
 
     /// Returns the trust store for verifying peers.

@@ -57,14 +57,7 @@ pub enum PemError {
 /// # Errors
 /// Fails if the file is unreadable or corrupt, or contains no certificate.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let (text, _) = read(path)?;
-    let certificates = CertificateDer::pem_slice_iter(&text)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|e| PemError::Corrupt { path: path.to_owned(), reason: e.to_string() })?;
-    if certificates.is_empty() {
-        return Err(PemError::Empty { path: path.to_owned(), what: "certificate", begin: "CERTIFICATE" });
-    }
-    Ok(certificates)
+    read_sections(path, "certificate", "CERTIFICATE")
 }
 
 /// Reads all revocation lists from a PEM file.
@@ -72,14 +65,15 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Pe
 /// # Errors
 /// Fails if the file is unreadable or corrupt, or contains no revocation list.
 pub fn read_revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
+    read_sections(path, "revocation list", "X509 CRL")
+}
+
+fn read_sections<T: PemObject>(path: &Path, what: &'static str, begin: &'static str) -> Result<Vec<T>, PemError> {
     let (text, _) = read(path)?;
-    let lists = CertificateRevocationListDer::pem_slice_iter(&text)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|e| PemError::Corrupt { path: path.to_owned(), reason: e.to_string() })?;
-    if lists.is_empty() {
-        return Err(PemError::Empty { path: path.to_owned(), what: "revocation list", begin: "X509 CRL" });
+    match T::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
+        Ok(sections) if sections.is_empty() => Err(PemError::Empty { path: path.to_owned(), what, begin }),
+        sections => sections.map_err(|e| PemError::Corrupt { path: path.to_owned(), reason: e.to_string() }),
     }
-    Ok(lists)
 }
 
 /// Reads the first private key from a PEM file.

@@ -68,9 +68,10 @@ impl CertTime {
     pub(crate) fn to_unix_time(self) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs(self.0))
     }
+}
 
-    /// Converts from the time type of rustls.
-    pub(crate) fn from_unix_time(time: UnixTime) -> Self {
+impl From<UnixTime> for CertTime {
+    fn from(time: UnixTime) -> Self {
         Self(time.as_secs()).min(Self::MAX)
     }
 }

@@ -63,7 +63,7 @@ pub enum TlsError {
 /// # Errors
 /// Returns [`TlsError::Role`] if `credentials` do not belong to a node.
 pub fn server_config(credentials: &Credentials, alpn: &[u8]) -> Result<ServerConfig, TlsError> {
-    verifying_server_config(credentials, alpn, RoleVerifier::new(credentials.trust()))
+    verifying_server_config(credentials, alpn, RoleVerifier { trust: credentials.trust(), is_mandatory: true })
 }
 
 /// Builds the server configuration of the HTTP API, whose clients may present a bearer token instead of a certificate.
@@ -72,7 +72,7 @@ pub fn server_config(credentials: &Credentials, alpn: &[u8]) -> Result<ServerCon
 /// # Errors
 /// Returns [`TlsError::Role`] if `credentials` do not belong to a node.
 pub fn optional_client_auth_server_config(credentials: &Credentials) -> Result<ServerConfig, TlsError> {
-    verifying_server_config(credentials, ALPN_HTTP, RoleVerifier::optional(credentials.trust()))
+    verifying_server_config(credentials, ALPN_HTTP, RoleVerifier { trust: credentials.trust(), is_mandatory: false })
 }
 
 fn verifying_server_config(
@@ -140,7 +140,7 @@ pub fn client_config(credentials: &Credentials, alpn: &[u8], expected: ExpectedN
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(NodeVerifier::new(credentials.trust(), expected)))
+        .with_custom_certificate_verifier(Arc::new(NodeVerifier { trust: credentials.trust(), expected }))
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(credentials.key().clone())));
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();

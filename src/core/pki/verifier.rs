@@ -12,12 +12,13 @@
 use std::sync::Arc;
 
 use quorate_protocol::types::{ClusterId, NodeId};
+use rustls::CertificateError::{
+    BadSignature, ExpiredContext, InvalidPurpose, InvalidPurposeContext, NotValidYetContext, UnknownIssuer,
+};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::verify_tls13_signature;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, PeerIncompatible, SignatureScheme,
-};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, OtherError, PeerIncompatible, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::chain::{CertUsage, ChainVerifier};
@@ -132,24 +133,16 @@ pub(crate) fn verify_chain(
 /// Converts a rustls error to one that an operator can act on.
 fn map_chain_error(identity: Identity, purpose: CertUsage, error: Error) -> PeerError {
     match error {
-        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            PeerError::UnknownIssuer(identity)
+        Error::InvalidCertificate(UnknownIssuer | BadSignature) => PeerError::UnknownIssuer(identity),
+        Error::InvalidCertificate(ExpiredContext { time, not_after }) => {
+            PeerError::Expired { identity, not_after: not_after.into(), now: time.into() }
         }
-        Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after }) => PeerError::Expired {
-            identity,
-            not_after: CertTime::from_unix_time(not_after),
-            now: CertTime::from_unix_time(time),
-        },
-        Error::InvalidCertificate(CertificateError::NotValidYetContext { time, not_before }) => {
-            PeerError::NotYetValid {
-                identity,
-                not_before: CertTime::from_unix_time(not_before),
-                now: CertTime::from_unix_time(time),
-            }
+        Error::InvalidCertificate(NotValidYetContext { time, not_before }) => {
+            PeerError::NotYetValid { identity, not_before: not_before.into(), now: time.into() }
         }
-        Error::InvalidCertificate(
-            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
-        ) if purpose == CertUsage::Server && !matches!(identity.role, Role::Node(_)) => {
+        Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. })
+            if purpose == CertUsage::Server && !matches!(identity.role, Role::Node(_)) =>
+        {
             PeerError::NotNode(identity.role)
         }
         error => PeerError::Chain { identity, reason: error.to_string() },
@@ -159,14 +152,8 @@ fn map_chain_error(identity: Identity, purpose: CertUsage, error: Error) -> Peer
 /// A server certificate verifier that accepts only the expected node of the cluster.
 #[derive(Debug)]
 pub(crate) struct NodeVerifier {
-    trust: TrustStore,
-    expected: ExpectedNode,
-}
-
-impl NodeVerifier {
-    pub(crate) fn new(trust: TrustStore, expected: ExpectedNode) -> Self {
-        Self { trust, expected }
-    }
+    pub(crate) trust: TrustStore,
+    pub(crate) expected: ExpectedNode,
 }
 
 impl ServerCertVerifier for NodeVerifier {
@@ -205,30 +192,20 @@ impl ServerCertVerifier for NodeVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, self.trust.verifier.algorithms())
+        verify_tls13_signature(message, certificate, signature, &self.trust.verifier.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.verifier.algorithms().supported_schemes()
+        self.trust.verifier.algorithms.supported_schemes()
     }
 }
 
 /// A TLS client certificate verifier that accepts any node, client or admin certificate issued for this cluster.
 #[derive(Debug)]
 pub(crate) struct RoleVerifier {
-    trust: TrustStore,
-    is_mandatory: bool,
-}
-
-impl RoleVerifier {
-    pub(crate) fn new(trust: TrustStore) -> Self {
-        Self { trust, is_mandatory: true }
-    }
-
-    /// Creates a verifier that also accepts clients that present no certificate.
-    pub(crate) fn optional(trust: TrustStore) -> Self {
-        Self { trust, is_mandatory: false }
-    }
+    pub(crate) trust: TrustStore,
+    /// Whether a client that presents no certificate is refused.
+    pub(crate) is_mandatory: bool,
 }
 
 impl ClientCertVerifier for RoleVerifier {
@@ -266,11 +243,11 @@ impl ClientCertVerifier for RoleVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, self.trust.verifier.algorithms())
+        verify_tls13_signature(message, certificate, signature, &self.trust.verifier.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.verifier.algorithms().supported_schemes()
+        self.trust.verifier.algorithms.supported_schemes()
     }
 }
 

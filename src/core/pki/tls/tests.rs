@@ -222,7 +222,7 @@ fn server_rejects_foreign_and_expired_certificates() {
 #[test]
 fn server_rejects_a_client_without_certificate() {
     let authority = authority(CLUSTER);
-    let verifier = Arc::new(NodeVerifier::new(client(&authority).trust(), ExpectedNode::AnyNode));
+    let verifier = Arc::new(NodeVerifier { trust: client(&authority).trust(), expected: ExpectedNode::AnyNode });
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
