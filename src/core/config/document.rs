@@ -17,7 +17,7 @@ use crate::environment::EnvOverrides;
 use crate::field::variable_name;
 use crate::suggest::nearest;
 
-pub use crate::error::ConfigError;
+use crate::error::ConfigError;
 
 /// Maximum size of a configuration file. Real files are a few kilobytes, but a wrong path could name a disk image.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -149,8 +149,8 @@ impl ConfigDocument {
     fn convert_serde_error(&self, table: &DeTable<'_>, error: &toml::de::Error) -> ConfigError {
         let span = error.span().unwrap_or(0..0);
         let message = error.message();
-        let names = key_path_at(table, &span).unwrap_or_default();
         if let Some(rest) = message.strip_prefix("unknown field ") {
+            let names = key_path_at(table, &span).unwrap_or_default();
             let (field, known) = parse_backticked(rest);
             let section = names.split_last().map(|(_, section)| section.join(".")).unwrap_or_default();
             return ConfigError::UnknownField {
@@ -161,13 +161,7 @@ impl ConfigDocument {
                 field,
             };
         }
-        ConfigError::Value {
-            path: self.path.clone(),
-            line: self.line(span.start),
-            field: names.join("."),
-            found: self.snippet(&span),
-            reason: simplify_serde_message(message),
-        }
+        self.reject(span, simplify_serde_message(message))
     }
 
     /// Returns the 1-based line number of a byte offset.

@@ -1,7 +1,5 @@
 //! Metadata of configuration fields, used for the reference configuration, environment overrides and errors.
 
-use std::fmt::Write as _;
-
 /// The value type of a configuration field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FieldKind {
@@ -79,34 +77,20 @@ pub(crate) const VARIABLE_PREFIX: &str = "QUORATE_";
 
 /// Renders `sections` as a commented example configuration file.
 pub(crate) fn reference(sections: &[SectionSpec]) -> String {
-    let mut text = String::new();
+    let mut lines = Vec::new();
     for section in sections {
-        if !section.path.is_empty() {
-            text.push('\n');
-        }
-        write_comment(&mut text, section.help);
-        if !section.path.is_empty() {
-            write_line(&mut text, &format!("[{}]", section.path));
-        }
-        for (at, field) in section.fields.iter().enumerate() {
-            // No blank line separates a section header from its first field.
-            if at > 0 || section.path.is_empty() {
-                text.push('\n');
-            }
-            write_comment(&mut text, field.help);
+        lines.extend(comment(section.help));
+        // The comment of the top level is followed by a blank line instead of a header.
+        lines.push(if section.path.is_empty() { String::new() } else { format!("[{}]", section.path) });
+        for field in section.fields {
+            lines.extend(comment(field.help));
             let prefix = if field.style == ReferenceStyle::Required { "" } else { "# " };
-            write_line(&mut text, &format!("{prefix}{} = {}", field.name, field.value));
+            lines.push(format!("{prefix}{} = {}\n", field.name, field.value));
         }
     }
-    text
+    format!("{}\n", lines.join("\n").trim_end())
 }
 
-fn write_comment(text: &mut String, lines: &[&str]) {
-    for content in lines {
-        write_line(text, format!("#{content}").trim_end());
-    }
-}
-
-fn write_line(text: &mut String, content: &str) {
-    writeln!(text, "{content}").expect("writing to a String cannot fail");
+fn comment(help: &[&str]) -> impl Iterator<Item = String> {
+    help.iter().map(|line| format!("#{}", line.trim_end()))
 }

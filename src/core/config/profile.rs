@@ -227,9 +227,7 @@ struct SerializedProfile<'a> {
     certificate: PathBuf,
     key: PathBuf,
     ca: PathBuf,
-    #[serde(skip_serializing_if = "Option::is_none")]
     read_quorum: Option<u8>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     write_quorum: Option<u8>,
     timeout: String,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]

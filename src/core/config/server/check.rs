@@ -455,8 +455,10 @@ fn chunk_dir(document: &ConfigDocument, text: &Spanned<String>, data_dir: &Path)
 const STREAMS_MIN: ByteSize = ByteSize::new(1 << 20);
 
 fn storage(document: &ConfigDocument, storage: &raw::Storage, data_dir: &Path) -> Result<StorageConfig, ConfigError> {
-    let memory = match storage.memory {
-        Some(_) => size_in_range(document, &storage.memory, MEMORY_MIN, MEMORY_MIN, MEMORY_MAX)?,
+    let optional_size =
+        |field: &Bytes, min| field.is_some().then(|| size_in_range(document, field, min, min, MEMORY_MAX)).transpose();
+    let memory = match optional_size(&storage.memory, MEMORY_MIN)? {
+        Some(memory) => memory,
         // Without access to `/proc`, the field is required.
         None => document
             .require(memory::detect().ok(), "storage.memory", "memory = \"4 GiB\"")?
@@ -485,16 +487,8 @@ fn storage(document: &ConfigDocument, storage: &raw::Storage, data_dir: &Path) -
         )?,
         hint_bytes_max: size_in_range(document, &storage.hint_bytes_max, HINTS_DEFAULT, HINTS_MIN, MEMORY_MAX)?,
         chunk_dir: storage.chunk_dir.as_ref().map(|text| chunk_dir(document, text, data_dir)).transpose()?,
-        disk_reserve: match storage.disk_reserve {
-            None => None,
-            Some(_) => {
-                Some(size_in_range(document, &storage.disk_reserve, DISK_RESERVE_MIN, DISK_RESERVE_MIN, MEMORY_MAX)?)
-            }
-        },
-        stream_bytes_max: match storage.stream_bytes_max {
-            None => None,
-            Some(_) => Some(size_in_range(document, &storage.stream_bytes_max, STREAMS_MIN, STREAMS_MIN, MEMORY_MAX)?),
-        },
+        disk_reserve: optional_size(&storage.disk_reserve, DISK_RESERVE_MIN)?,
+        stream_bytes_max: optional_size(&storage.stream_bytes_max, STREAMS_MIN)?,
         encrypted: storage.encrypted.as_ref().is_some_and(|encrypted| *encrypted.get_ref()),
     })
 }

@@ -1,4 +1,9 @@
 //! The validated server configuration and the limits of its fields.
+//!
+//! A field has the name of its setting, whose meaning, range and default are in `raw` and in `quorate config
+//! reference`. A comment here adds only what differs after validation.
+
+#![expect(missing_docs, reason = "`raw` documents each setting")]
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -39,89 +44,58 @@ pub const DISK_RESERVE_MIN: ByteSize = ByteSize::new(16 << 20);
 /// Maximum number of threads for reads that miss the cache.
 pub const READ_THREADS_MAX: usize = 64;
 
-/// The validated configuration of a node. Loading enforces the limits documented on each field.
+/// The validated configuration of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerConfig {
-    /// `name`: the node's name in logs, metrics and status, 1 to 32 characters from `a-z 0-9 -`. Required. The name is
-    /// only for display and does not identify the node.
     pub name: String,
-    /// `data_dir`: the directory for all of the node's data and metadata. Required. It must never be shared with or
-    /// copied to another node. A slow disk adds latency to every `sync` write.
     pub data_dir: PathBuf,
-    /// `listen`: the UDP address of the control port, which cannot be 0. Required. Shard `i` listens on `port + 1 + i`,
-    /// so a node uses `1 + shards` consecutive ports.
     pub listen: SocketAddr,
-    /// `advertise`: the address at which peers reach the control port. Defaults to `listen`. Required if `listen` is
-    /// `0.0.0.0` or `[::]`, or behind NAT, which must keep the ports consecutive.
     pub advertise: HostPort,
-    /// `seeds`: the control addresses through which this node finds members that it cannot reach. Empty by default.
     pub seeds: Vec<HostPort>,
-    /// `shards`: the number of threads that serve partitions, 1 to 64. If unset, an existing node keeps its count, and
-    /// a new one has [`ServerConfig::shard_count`].
+    /// If this is unset, an existing node keeps its count, and a new one has [`ServerConfig::shard_count`].
     pub shards: Option<u16>,
-    /// `durability`: whether a write is fsynced before it is acknowledged. Default `"sync"`.
     pub durability: Durability,
-    /// `interval`: the time between fsyncs with `"interval"` durability, which bounds the writes lost if all replicas
-    /// lose power. Default `"100ms"`.
     pub interval: Duration,
-    /// `request_timeout`: the timeout of requests that do not specify one, `"1ms"` to `"60s"`. Default `"2s"`. When a
-    /// node is slow, a shorter timeout fails sooner and a longer one keeps more requests in memory.
     pub request_timeout: Duration,
-    /// `drain_time`: the time for which the node keeps serving after SIGTERM, up to `"1m"`. Default `"0s"`.
     pub drain_time: Duration,
-    /// `[tls]`: the node's TLS credentials.
     pub tls: CredentialFiles,
-    /// `[http]`: the HTTP API for metrics, health, status and, optionally, data.
     pub http: HttpConfig,
-    /// `[s3]`: the S3 API, or `None` if it is disabled.
+    /// The S3 API, or `None` if it is disabled.
     pub s3: Option<S3Config>,
-    /// `[dynamodb]`: the DynamoDB API, or `None` if it is disabled.
+    /// The DynamoDB API, or `None` if it is disabled.
     pub dynamodb: Option<DynamoDbConfig>,
-    /// `[storage]`: the caches, threads and disk limits of the storage engine.
     pub storage: StorageConfig,
-    /// `[feed]`: the limits of the feed logs.
     pub feed: FeedLogConfig,
-    /// `[log]`: logging to standard error.
     pub log: LogConfig,
 }
 
 /// The `[http]` section, which configures the HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpConfig {
-    /// `listen`: the TCP address for `/metrics`, `/healthz`, `/readyz` and the read-only status. Default
-    /// `127.0.0.1:7480`. These endpoints are unauthenticated, so the address must be loopback unless `expose` is set.
     pub listen: SocketAddr,
-    /// `expose`: whether `listen` may be an address that other hosts can reach. Default `false`.
     pub expose: bool,
-    /// `hosts`: names, without a port, accepted in the `Host` header like `localhost` and IP addresses. Empty by
-    /// default. Keep the list short, because a web page could try to reach the API under any listed name.
+    /// The names, in lower case. A web page could try to reach the API under any of them.
     pub hosts: Vec<String>,
-    /// `connections_max`: the connections of each listener of any API. By default, the memory plan decides.
+    /// If this is unset, the memory plan decides.
     pub connections_max: Option<usize>,
-    /// `[http.data]`: further listeners, which require credentials.
     pub data: HttpData,
 }
 
 /// The `[http.data]` section: the listeners that serve items to clients that cannot reach `http.listen` over loopback.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HttpData {
-    /// `listen`: the TCP address of a TLS listener, which must differ from `http.listen`. Unset by default.
     pub listen: Option<SocketAddr>,
-    /// `socket`: the path of a Unix socket that its owner and group can open (mode 0660). Unset by default.
     pub socket: Option<PathBuf>,
 }
 
 /// The `[s3]` section, which configures the S3 API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct S3Config {
-    /// `listen`: the TCP address of the S3 API. Setting it enables the API.
     pub listen: SocketAddr,
-    /// `tls`, `certificate` and `key`: the certificate that the S3 listener presents.
+    /// The settings `tls`, `certificate` and `key`.
     pub tls: ListenerTls,
-    /// `domain`: the lower-case DNS name whose subdomains address buckets. Unset by default.
+    /// The name, in lower case.
     pub domain: Option<String>,
-    /// `transfer_memory`: the memory for the buffers of uploads and downloads, from 32 MiB to `storage.memory`.
-    /// Default 1/4 of `storage.memory`, at most 768 MiB.
     pub transfer_memory: ByteSize,
     /// The value of `storage.encrypted`.
     pub encrypted: bool,
@@ -130,15 +104,12 @@ pub struct S3Config {
 /// The `[dynamodb]` section, which configures the DynamoDB API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DynamoDbConfig {
-    /// `listen`: the TCP address of the DynamoDB API. Setting it enables the API.
     pub listen: SocketAddr,
-    /// `tls`, `certificate` and `key`: the certificate that the listener presents.
+    /// The settings `tls`, `certificate` and `key`.
     pub tls: ListenerTls,
-    /// `region`: the region in the ARNs of tables.
     pub region: String,
-    /// `account`: the account ID in the ARNs of tables, twelve digits.
     pub account: String,
-    /// `cors_origins`: the origins that may call the API from a browser, sorted and in lower case. `*` allows all.
+    /// The origins as browsers send them, sorted and in lower case. `*` allows all.
     pub cors_origins: Vec<String>,
 }
 
@@ -176,60 +147,36 @@ impl ListenerTls {
 /// The `[storage]` section: node-wide cache sizes, read threads and disk limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
-    /// `memory`: the memory for all caches, buffers and connections, 128 MiB to 1 TiB. The default is the
-    /// machine's memory or the cgroup's limit, whichever is lower.
     pub memory: ByteSize,
-    /// `block_cache`: the size of the `RocksDB` block cache, 8 MiB to 1 TiB. Default 1/4 of `memory`. A larger cache
-    /// avoids disk reads but leaves less memory for the page cache.
     pub block_cache: ByteSize,
-    /// `item_cache`: the memory for recently used items, summed over all shards, 1 MiB to 1 TiB. Default 1/32 of
-    /// `memory`. A hit avoids the `RocksDB` lookup, which is most of the cost of a read. Each item has about 300 bytes
-    /// of overhead.
+    /// The sum over all shards. Each item has about 300 bytes of overhead.
     pub item_cache: ByteSize,
-    /// `write_buffers`: the total size of the memtables, 16 MiB to 1 TiB. The default grows with `memory`.
-    /// Larger buffers mean fewer SST files and less compaction, but a longer log replay after an unclean shutdown.
     pub write_buffers: ByteSize,
-    /// `read_threads`: the most concurrent reads that miss the cache, 1 to 64. Default one per 64 MiB of `memory`.
     pub read_threads: usize,
-    /// `compaction_threads`: the most concurrent compactions, 1 to 64. Default half of the cores, but at most one per
-    /// GiB of `memory`.
     pub compaction_threads: u16,
-    /// `hint_bytes_max`: the disk space for hints per unreachable node, 0 to 1 TiB. Default 1 GiB. Hints beyond the
-    /// limit are rejected and do not count toward W. A higher limit covers a longer outage without anti-entropy.
     pub hint_bytes_max: ByteSize,
-    /// `chunk_dir`: the directory for chunk files, which must exist. The default is `chunks` in `data_dir`.
     pub chunk_dir: Option<PathBuf>,
-    /// `disk_reserve`: the free disk space below which new values and hints are rejected, 16 MiB to 1 TiB. Below half
-    /// of the reserve, replication that would enlarge an item is rejected too. The default is 2% of the disk, at least
-    /// 1 GiB and at most an eighth of the disk. Compaction needs the reserve to free the space of deleted data.
+    /// If this is unset, it follows from the size of the disk.
     pub disk_reserve: Option<ByteSize>,
-    /// `stream_bytes_max`: the size of the streams of one DynamoDB table, 1 MiB to 1 TiB. The default is a tenth of the
-    /// disk.
+    /// If this is unset, it follows from the size of the disk.
     pub stream_bytes_max: Option<ByteSize>,
-    /// `encrypted`: the operator's statement that the node's volumes are encrypted. Default `false`.
     pub encrypted: bool,
 }
 
 /// The `[feed]` section, which limits the logs of the change feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FeedLogConfig {
-    /// `retention`: the time for which entries are kept, up to 30 days. Default 24 hours.
     pub retention: Duration,
-    /// `bytes_max`: the size of the logs of all shards, 1 MiB to 1 TiB, or 0 to keep none. Default 1 GiB.
     pub bytes_max: ByteSize,
 }
 
 /// The `[log]` section, which configures logging to standard error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogConfig {
-    /// `level`: the minimum severity to log. Default `"info"`. `"debug"` costs CPU time on every request.
     pub level: LogLevel,
-    /// `format`: the log output format. Default `"auto"`.
     pub format: LogFormat,
-    /// `slow_requests`: client requests that take at least this long are logged with a timing breakdown, at a sustained
-    /// rate of up to one line per second per principal. `"1ms"` to `"60s"`, or `None` for `"off"`. Default `"500ms"`.
+    /// The threshold, or `None` for `"off"`.
     pub slow_requests: Option<Duration>,
-    /// `access_file`: the file of the access log. By default there is none.
     pub access_file: Option<PathBuf>,
 }
 
