@@ -33,8 +33,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::wire::CompactionProgress;
@@ -49,6 +49,7 @@ use crate::space::{
     BlobUsage, PinnedBytes, REPLACED_BYTES_MIN, SpaceChange, SpaceUsage, blob_usage, live_table_bytes, oldest_pin,
     scale, write_with_replaced,
 };
+use crate::threads::{StorageThread, lock};
 use crate::tuning::{BASE_LEVEL_BYTES_MIN, COMPACTION_BYTES_MAX};
 
 /// Interval at which the compactor checks the free space and the administrator's requests.
@@ -183,35 +184,30 @@ impl CompactionControl {
     /// Requests a compaction of all column families. One that is in progress starts over, so that it covers all earlier
     /// deletes.
     pub fn start(&self) {
-        *self.manual() = ManualCompaction { requested: true, progress: Some(CompactionProgress::default()) };
+        *lock(&self.manual) = ManualCompaction { requested: true, progress: Some(CompactionProgress::default()) };
     }
 
     /// Returns the progress of the latest requested compaction, if this process has had one.
     #[must_use]
     pub fn progress(&self) -> Option<CompactionProgress> {
-        self.manual().progress.clone()
+        lock(&self.manual).progress.clone()
     }
 
     /// Publishes the progress of a manual pass. Returns `false` instead if a newer request supersedes the pass.
     fn publish(&self, progress: &CompactionProgress) -> bool {
-        let mut manual = self.manual();
+        let mut manual = lock(&self.manual);
         if !manual.requested {
             manual.progress = Some(progress.clone());
         }
         !manual.requested
-    }
-
-    fn manual(&self) -> MutexGuard<'_, ManualCompaction> {
-        self.manual.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A handle to the compactor thread. Dropping it aborts all of RocksDB's compactions and flushes for good.
 #[derive(Debug)]
 pub(crate) struct CompactorThread {
-    database: Arc<Database>,
     stopping: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    _thread: StorageThread,
 }
 
 impl CompactorThread {
@@ -221,25 +217,18 @@ impl CompactorThread {
         let free_space = move || disk_stats(&path).map_or(u64::MAX, |disk| disk.free_bytes);
         let compactor = Compactor::new(Arc::clone(&database), control, free_space);
         let stopping = Arc::clone(&compactor.stopping);
-        let thread = thread::Builder::new().name("compactor".to_owned()).spawn(|| compactor.run())?;
-        Ok(Self { database, stopping, thread: Some(thread) })
+        let flag = Arc::clone(&stopping);
+        let stop = move || {
+            flag.store(true, Ordering::SeqCst);
+            // The `rocksdb` crate has no way to cancel only a manual compaction.
+            database.db().cancel_all_background_work(false);
+        };
+        Ok(Self { stopping, _thread: StorageThread::spawn("compactor", || compactor.run(), stop)? })
     }
 
     /// Tells the thread to start no further work, without waiting for it.
     pub(crate) fn request_stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
-    }
-}
-
-impl Drop for CompactorThread {
-    fn drop(&mut self) {
-        self.request_stop();
-        // The `rocksdb` crate has no way to cancel only a manual compaction.
-        self.database.db().cancel_all_background_work(false);
-        if let Some(thread) = self.thread.take() {
-            thread.thread().unpark();
-            thread.join().expect("compactor thread panicked");
-        }
     }
 }
 
@@ -285,7 +274,7 @@ impl<F: Fn() -> u64> Compactor<F> {
     fn run(mut self) {
         let mut last_pass = Instant::now();
         while !self.is_stopping() {
-            if std::mem::take(&mut self.control.manual().requested) {
+            if std::mem::take(&mut lock(&self.control.manual).requested) {
                 self.manual_pass();
             } else if self.disk_trigger().is_some() || last_pass.elapsed() >= PASS_INTERVAL {
                 self.automatic_pass();
@@ -301,14 +290,10 @@ impl<F: Fn() -> u64> Compactor<F> {
         self.stopping.load(Ordering::SeqCst)
     }
 
-    fn disk_reserve(&self) -> u64 {
-        self.control.disk_reserve()
-    }
-
     /// Returns the trigger that applies to all column families if the disk is nearly full.
     fn disk_trigger(&self) -> Option<Trigger> {
         let free = (self.free_space)();
-        let reserve = self.disk_reserve();
+        let reserve = self.control.disk_reserve();
         // A full node resumes writes only at an eighth above the reserve.
         if free < reserve.saturating_add(reserve / 4) {
             return Some(Trigger::DiskFull);
@@ -352,7 +337,7 @@ impl<F: Fn() -> u64> Compactor<F> {
             self.resize_base_levels(&candidates);
         }
         for (family, mut usage) in candidates {
-            if self.is_stopping() || self.control.manual().requested {
+            if self.is_stopping() || lock(&self.control.manual).requested {
                 return;
             }
             usage.replaced = usage.replaced.saturating_sub(family.space().pinned().kept_by(oldest_pin(&self.database)));
@@ -367,7 +352,7 @@ impl<F: Fn() -> u64> Compactor<F> {
                 thread::park_timeout(POLL_INTERVAL.min(elapsed * PAUSE_FACTOR));
             }
         }
-        if is_log_obsolete || was_full && wal_bytes(&self.database) > self.disk_reserve() / 8 {
+        if is_log_obsolete || was_full && wal_bytes(&self.database) > self.control.disk_reserve() / 8 {
             self.logged_deleted = 0;
             self.shrink_wal();
         }

@@ -39,6 +39,7 @@ use crate::salvage::gate::SwapGate;
 use crate::stats::SharedStats;
 use crate::sync_queue::SyncQueue;
 use crate::sync_watermark::SyncWatermark;
+use crate::threads::lock;
 use crate::tuning::{CfOptions, Tuning};
 use crate::written_rows::CopyBudget;
 
@@ -301,7 +302,7 @@ impl Database {
     /// Runs `write` under the commit lock and returns the commit's sequence number. If `write` fails, all later commits
     /// fail too.
     pub(crate) fn commit(&self, write: impl FnOnce() -> Result<(), String>) -> Result<u64, DiskFailure> {
-        let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.commit_lock);
         self.check_failure()?;
         let _running = self.stats.io.writes.start();
         // After a full disk or an I/O error, only a restart brings the log back to a known state.
@@ -399,18 +400,18 @@ impl Database {
     }
 
     pub(crate) fn is_corrupt(&self, name: CfName) -> bool {
-        self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner).contains(&name)
+        lock(&self.corrupt_families).contains(&name)
     }
 
     pub(crate) fn forget_corruption(&self, name: CfName) {
-        let mut names = self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.corrupt_families);
         names.remove(&name);
         self.stats.set_corrupt_families(names.len());
     }
 
     /// Marks a column family as corrupt, and logs an error the first time. The flusher thread persists the mark.
     pub(crate) fn record_corruption(&self, name: CfName, message: &str) {
-        let mut names = self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.corrupt_families);
         // A read can outlast the drop of its column family.
         let first = self.family(name).is_some() && names.insert(name);
         self.stats.set_corrupt_families(names.len());
@@ -433,7 +434,7 @@ impl Database {
 
     /// Returns the column families in which corruption was detected.
     pub(crate) fn corrupt_families(&self) -> BTreeSet<CfName> {
-        self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.corrupt_families).clone()
     }
 
     /// Advances the coarse clock that measures the age of unflushed memtable writes. At four ticks per second, it wraps

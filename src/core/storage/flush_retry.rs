@@ -13,8 +13,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::thread::{self, JoinHandle};
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_FLUSHES};
@@ -22,6 +21,7 @@ use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNIN
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::flusher::request_flush;
+use crate::threads::StorageThread;
 use crate::tuning::MEMTABLES_MAX;
 
 /// Interval between checks for failed flushes.
@@ -32,32 +32,15 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// a request that met the limit would wait for a flush that only this thread can start.
 const RETRY_HEADROOM: u64 = 64;
 
-/// A handle to the thread that runs a [`FlushRetrier`]. Dropping it stops the thread.
-#[derive(Debug)]
-pub(crate) struct FlushRetryThread(Option<(Sender<()>, JoinHandle<()>)>);
-
-impl FlushRetryThread {
-    pub(crate) fn spawn(database: Arc<Database>) -> Result<Self, std::io::Error> {
-        let (running, stopped) = mpsc::channel();
-        let run = move || {
-            let mut retrier = FlushRetrier::default();
-            let mut pause = POLL_INTERVAL;
-            while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-                pause = if retrier.run_round(&database) { RETRY_PAUSE } else { POLL_INTERVAL };
-            }
-        };
-        let thread = thread::Builder::new().name("flush-retry".to_owned()).spawn(run)?;
-        Ok(Self(Some((running, thread))))
-    }
-}
-
-impl Drop for FlushRetryThread {
-    fn drop(&mut self) {
-        if let Some((running, thread)) = self.0.take() {
-            drop(running);
-            thread.join().expect("flush retry thread panicked");
+/// Starts the thread that runs a [`FlushRetrier`].
+pub(crate) fn spawn(database: Arc<Database>) -> std::io::Result<StorageThread> {
+    StorageThread::with_channel("flush-retry", move |stopped| {
+        let mut retrier = FlushRetrier::default();
+        let mut pause = POLL_INTERVAL;
+        while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            pause = if retrier.run_round(&database) { RETRY_PAUSE } else { POLL_INTERVAL };
         }
-    }
+    })
 }
 
 /// The state of the retries between two rounds.

@@ -21,7 +21,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::types::PartitionId;
@@ -36,13 +36,14 @@ use crate::corruption_monitor::CorruptionMonitor;
 use crate::database::{Database, DiskFailure};
 use crate::sampling::{level_0_files, sample, wal_file_sizes};
 use crate::scan::SORTED_ENTRIES_PER_TICK;
+use crate::threads::StorageThread;
 use crate::tuning::{LEVEL_0_SLOWDOWN_FILES, MEMTABLES_MAX};
 
 /// A handle to the background thread that flushes old memtables and creates and drops column families.
 #[derive(Debug)]
 pub(crate) struct Flusher {
-    tasks: Sender<FlusherTask>,
-    thread: Option<JoinHandle<()>>,
+    pub(crate) tasks: Sender<FlusherTask>,
+    pub(crate) thread: StorageThread,
 }
 
 /// A request to the flusher thread to create or drop a partition's column family, or to stop.
@@ -121,28 +122,10 @@ impl Flusher {
                 }
             }
         };
-        let thread = thread::Builder::new().name("flusher".to_owned()).spawn(run)?;
-        Ok(Self { tasks, thread: Some(thread) })
-    }
-
-    /// Returns a sender for submitting tasks to the flusher thread.
-    pub(crate) fn task_sender(&self) -> Sender<FlusherTask> {
-        self.tasks.clone()
-    }
-
-    /// Stops the flusher thread and waits for it to exit.
-    pub(crate) fn stop(&mut self) {
+        let sender = tasks.clone();
         // The send fails only if the thread has already exited.
-        drop(self.tasks.send(FlusherTask::Stop));
-        if let Some(thread) = self.thread.take() {
-            thread.join().expect("flusher thread panicked");
-        }
-    }
-}
-
-impl Drop for Flusher {
-    fn drop(&mut self) {
-        self.stop();
+        let stop = move || drop(sender.send(FlusherTask::Stop));
+        Ok(Self { tasks, thread: StorageThread::spawn("flusher", run, stop)? })
     }
 }
 

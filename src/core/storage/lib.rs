@@ -74,6 +74,7 @@
 //! | `cf_writer` | Writes to one column family, and trimming of recent-writes logs |
 //! | `item_cache` | The per-shard cache of recently used items |
 //! | `job_pool`, `read_pool` | Threads for work that may block on the disk, and the reads that they run |
+//! | `threads` | The handle of a background thread |
 //! | `chunks` | The chunk directory and its files |
 //! | `range`, `scan` | Reads of the items of one key, and incremental listing of item keys |
 //! | `pin` | The snapshots that backups read |
@@ -133,6 +134,7 @@ mod sync_watermark;
 mod syncer;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod tuning;
 mod written_rows;
 

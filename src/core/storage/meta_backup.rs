@@ -22,7 +22,7 @@
 //! for the affected records.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 use quorate_protocol::replica::KeyKind;
@@ -37,6 +37,7 @@ use crate::rebuild::RebuildError;
 use crate::salvage::quarantine;
 use crate::salvage::reader::{RowLookup, SalvageReader};
 use crate::salvage::stage::CopyMode;
+use crate::threads::lock;
 
 /// The key in `hints` of the list of names, and the prefix of the records.
 const BACKUP_KEY: &[u8] = &[0, 0xff];
@@ -184,8 +185,4 @@ fn replace(database: &Database, records: &Records, configs: &[(Bytes, Bytes)]) -
     family.mark_dirty(database.tick());
     database.sync()?;
     Ok(())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

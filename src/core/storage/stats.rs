@@ -4,13 +4,14 @@
 //! of perhaps 100 column families. Measuring the log reads a directory. The flusher thread therefore takes a sample
 //! every two seconds and stores it here. Fsyncs and corruption are recorded immediately by the threads involved.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::types::{Histogram, PartitionId, Seconds};
 
 use crate::io_progress::IoProgress;
+use crate::threads::lock;
 
 /// The latest storage stats, shared between the storage threads and the metrics endpoint. They survive a reopening of
 /// the database.
@@ -29,10 +30,10 @@ impl SharedStats {
     /// families.
     #[must_use]
     pub fn snapshot(&self) -> StorageStats {
-        let sample = self.sample().clone();
+        let sample = lock(&self.sample).clone();
         StorageStats {
             writes_stopped: self.io.are_writes_stopped.load(Ordering::Relaxed),
-            fsync_times: *self.fsyncs(),
+            fsync_times: *lock(&self.fsyncs),
             corrupt: self.corrupt_families.load(Ordering::Relaxed),
             quarantine_bytes: self.quarantine_bytes.load(Ordering::Relaxed),
             ..sample
@@ -42,24 +43,24 @@ impl SharedStats {
     /// Returns the total size in bytes of all partitions, as of the latest sample.
     #[must_use]
     pub fn item_bytes(&self) -> u64 {
-        self.sample().partitions.iter().map(|(_, bytes)| bytes).sum()
+        lock(&self.sample).partitions.iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// Returns the estimated part of [`Self::item_bytes`] that compaction would free.
     #[must_use]
     pub fn obsolete_bytes(&self) -> u64 {
-        self.sample().obsolete_bytes
+        lock(&self.sample).obsolete_bytes
     }
 
     /// Returns the stats of the chunk files, as of the latest sample.
     #[must_use]
     pub fn chunks(&self) -> ChunkStats {
-        self.sample().chunks
+        lock(&self.sample).chunks
     }
 
     /// Records the duration of one fsync.
     pub(crate) fn record_fsync(&self, time: Duration) {
-        self.fsyncs().record_time(time);
+        lock(&self.fsyncs).record_time(time);
     }
 
     /// Sets the number of column families that have a corrupt block.
@@ -73,20 +74,12 @@ impl SharedStats {
 
     /// Publishes `stats` as the latest sample of RocksDB and disk stats.
     pub(crate) fn set_sample(&self, mut stats: StorageStats) {
-        let mut sample = self.sample();
+        let mut sample = lock(&self.sample);
         // Counters must not decrease, although RocksDB resets them when it is reopened.
         stats.write_delays = stats.write_delays.max(sample.write_delays);
         stats.write_stops = stats.write_stops.max(sample.write_stops);
         stats.background_errors = stats.background_errors.max(sample.background_errors);
         *sample = stats;
-    }
-
-    fn sample(&self) -> MutexGuard<'_, StorageStats> {
-        self.sample.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn fsyncs(&self) -> MutexGuard<'_, Histogram<Seconds>> {
-        self.fsyncs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

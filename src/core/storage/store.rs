@@ -24,7 +24,6 @@ use crate::compactor::{CompactionControl, CompactorThread};
 use crate::database::{Database, DiskFailure, SyncFn, sync_wal};
 use crate::dir_identity::dir_identity;
 use crate::directory::DataDirectory;
-use crate::flush_retry::FlushRetryThread;
 use crate::flusher::Flusher;
 use crate::job_pool::JobPool;
 use crate::live_files::FileWatcher;
@@ -32,12 +31,11 @@ use crate::meta::{MetaError, MetaStore, MetaWriter};
 use crate::open::{OpenError, open_database, reject_other_format};
 use crate::options::StoreOptions;
 use crate::read_pool::{self, ReadJob};
-use crate::salvage::SalvageThread;
 use crate::shard::{ShardHandle, ThreadQueues};
 use crate::stats::SharedStats;
-use crate::syncer::Syncer;
+use crate::threads::StorageThread;
 use crate::tuning::Tuning;
-use crate::{boot, flusher, meta};
+use crate::{boot, flush_retry, flusher, meta, salvage, syncer};
 
 /// An error from closing the store. The next boot reports an unclean shutdown, but no durable data is lost.
 #[derive(Debug, thiserror::Error)]
@@ -55,16 +53,16 @@ pub enum CloseError {
 #[derive(Debug)]
 pub struct Store {
     // Fields drop in order: the threads must be joined before the database closes and the lock is released.
-    salvage: SalvageThread,
+    salvage: StorageThread,
     file_watcher: Option<FileWatcher>,
     pool: JobPool<ReadJob>,
     chunk_threads: ChunkThreads,
-    syncer: Syncer,
+    syncer: StorageThread,
     flusher: Flusher,
     compactor: CompactorThread,
     /// Stops last. The other threads' writes may wait for a retry, and a retry may wait for compactions until dropping
     /// `compactor` cancels them.
-    flush_retries: FlushRetryThread,
+    flush_retries: StorageThread,
     compaction: Arc<CompactionControl>,
     pub(crate) chunks: Arc<ChunkStore>,
     pub(crate) database: Arc<Database>,
@@ -116,12 +114,12 @@ impl Store {
         let pool = JobPool::spawn(&database, read_pool::limits(options.read_threads)).map_err(spawn_error)?;
         let chunk_threads =
             ChunkThreads::spawn(&chunks, database.partitions(), options.read_threads).map_err(spawn_error)?;
-        let syncer = Syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(spawn_error)?;
-        let flush_retries = FlushRetryThread::spawn(Arc::clone(&database)).map_err(spawn_error)?;
+        let syncer = syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(spawn_error)?;
+        let flush_retries = flush_retry::spawn(Arc::clone(&database)).map_err(spawn_error)?;
         let flusher = Flusher::spawn(Arc::clone(&database), Arc::clone(&chunks)).map_err(spawn_error)?;
         let compactor = CompactorThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?;
         Ok(Self {
-            salvage: SalvageThread::spawn(Arc::clone(&database), Arc::clone(&compaction), pool.queue())
+            salvage: salvage::spawn(Arc::clone(&database), Arc::clone(&compaction), pool.queue())
                 .map_err(spawn_error)?,
             file_watcher: None,
             pool,
@@ -355,7 +353,7 @@ impl Store {
         let queues = ThreadQueues {
             reads: self.pool.queue(),
             chunks: self.chunk_threads.queues(),
-            flusher: self.flusher.task_sender(),
+            flusher: self.flusher.tasks.clone(),
         };
         ShardHandle::new(Arc::clone(&self.database), queues, callbacks, items, token)
     }
@@ -370,7 +368,7 @@ impl Store {
         self.file_watcher = None;
         self.compactor.request_stop();
         self.pool.stop();
-        self.flusher.stop();
+        self.flusher.thread.stop();
         self.syncer.stop();
         // A tool that opens the directory without booting must not hide an earlier unclean shutdown.
         if self.booted || self.found_clean {

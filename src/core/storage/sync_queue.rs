@@ -1,11 +1,12 @@
 //! The sync queue, which carries fsync requests and disk failure reports to the fsync thread.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::types::Durability;
 
 use crate::callbacks::ShardCallbacks;
+use crate::threads::lock;
 
 /// The shared state through which shards request an fsync and any thread reports a disk failure.
 #[derive(Debug, Default)]
@@ -39,14 +40,14 @@ pub(crate) enum SyncAction {
 impl SyncQueue {
     /// Registers a shard for durability and failure notifications until its callbacks are dropped.
     pub(crate) fn register(&self, callbacks: &Arc<ShardCallbacks>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.shards.retain(|shard| shard.strong_count() > 0);
         state.shards.push(Arc::downgrade(callbacks));
     }
 
     /// Requests an fsync of all commits up to `sequence`.
     pub(crate) fn request(&self, sequence: u64) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if sequence <= state.requested {
             return;
         }
@@ -59,23 +60,19 @@ impl SyncQueue {
 
     /// Wakes the fsync thread to notify every shard of a disk failure.
     pub(crate) fn report_failure(&self) {
-        self.lock().failed = true;
+        lock(&self.state).failed = true;
         self.changed.notify_one();
     }
 
     /// Records that all commits up to `sequence` are durable.
     pub(crate) fn set_synced(&self, sequence: u64) {
-        self.lock().synced = sequence;
+        lock(&self.state).synced = sequence;
     }
 
     /// Signals the fsync thread to stop.
     pub(crate) fn stop(&self) {
-        self.lock().stopping = true;
+        lock(&self.state).stopping = true;
         self.changed.notify_one();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SyncState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Blocks until the fsync thread has work. `committed` returns the sequence number of the latest commit.
@@ -85,7 +82,7 @@ impl SyncQueue {
         durability: Durability,
         interval: Duration,
     ) -> SyncAction {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let deadline = Instant::now() + interval;
         loop {
             if state.failed {
@@ -113,7 +110,7 @@ impl SyncQueue {
     /// Returns the callbacks of all running shards. They must be invoked without the lock, because a callback may
     /// request the next fsync.
     pub(crate) fn shards(&self) -> Vec<Arc<ShardCallbacks>> {
-        self.lock().shards.iter().filter_map(Weak::upgrade).collect()
+        lock(&self.state).shards.iter().filter_map(Weak::upgrade).collect()
     }
 }
 

@@ -14,48 +14,21 @@
 //! A failed fsync or commit is reported to every shard once, and the thread exits. The fsync is never retried; see
 //! `database`.
 
+use std::io;
 use std::sync::Arc;
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use quorate_protocol::types::Durability;
 
 use crate::database::Database;
 use crate::sync_queue::SyncAction;
+use crate::threads::StorageThread;
 
-/// A handle to the thread that fsyncs the write-ahead log for all shards (group commit).
-#[derive(Debug)]
-pub(crate) struct Syncer {
-    database: Arc<Database>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Syncer {
-    pub(crate) fn spawn(
-        database: Arc<Database>,
-        durability: Durability,
-        interval: Duration,
-    ) -> Result<Self, std::io::Error> {
-        let thread_database = Arc::clone(&database);
-        let interval = interval.max(INTERVAL_MIN);
-        let run = move || run(&thread_database, durability, interval);
-        let thread = thread::Builder::new().name("fsync".to_owned()).spawn(run)?;
-        Ok(Self { database, thread: Some(thread) })
-    }
-
-    /// Stops and joins the fsync thread, after any fsync in progress.
-    pub(crate) fn stop(&mut self) {
-        self.database.sync_queue().stop();
-        if let Some(thread) = self.thread.take() {
-            thread.join().expect("fsync thread panicked");
-        }
-    }
-}
-
-impl Drop for Syncer {
-    fn drop(&mut self) {
-        self.stop();
-    }
+/// Starts the thread that fsyncs the write-ahead log for all shards. It stops after any fsync in progress.
+pub(crate) fn spawn(database: Arc<Database>, durability: Durability, interval: Duration) -> io::Result<StorageThread> {
+    let shared = Arc::clone(&database);
+    let run = move || run(&shared, durability, interval.max(INTERVAL_MIN));
+    StorageThread::spawn("fsync", run, move || database.sync_queue().stop())
 }
 
 fn run(database: &Database, durability: Durability, interval: Duration) {

@@ -15,10 +15,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
 use quorate_protocol::replica::{DigestKey, Mutation, RowCursor};
+
+use crate::threads::lock;
 
 /// Maximum number of buckets remembered per table and partition. A seek costs as much as merging twenty copies.
 const BUCKETS_MAX: usize = 64;
@@ -70,15 +72,11 @@ pub(crate) struct UnflushedRows {
 }
 
 impl WrittenRows {
-    fn lock(&self) -> MutexGuard<'_, Tables> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records `mutation` if it is that of an index row. Call this *after* the write. Otherwise a flush that does not
     /// contain the row could drop its copy.
     pub(crate) fn record(&self, mutation: &Mutation, budget: &CopyBudget) {
         let Some(DigestKey { table_prefix, hash, .. }) = DigestKey::parse(&mutation.key) else { return };
-        let tables = &mut self.lock().by_prefix;
+        let tables = &mut lock(&self.0).by_prefix;
         let Some(table) = tables.get_mut(table_prefix) else {
             if tables.len() < TABLES_MAX {
                 tables.insert(table_prefix.to_vec(), TableRows { buckets: vec![hash], ..TableRows::default() });
@@ -103,7 +101,7 @@ impl WrittenRows {
     /// Drops the buckets and copies of the tables that have overflowed, and calls `flush`, which must end the
     /// active memtable if it succeeds.
     pub(crate) fn flush<E>(&self, flush: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
-        let mut tables = self.lock();
+        let mut tables = lock(&self.0);
         for table in tables.by_prefix.values_mut().filter(|table| table.has_overflowed) {
             *table = TableRows { has_overflowed: true, ..TableRows::default() };
         }
@@ -112,7 +110,7 @@ impl WrittenRows {
         let number = tables.flushes;
         drop(tables);
         flush()?;
-        let mut tables = self.lock();
+        let mut tables = lock(&self.0);
         tables.awaits_flush &= tables.flushes != number;
         Ok(())
     }
@@ -123,12 +121,12 @@ impl WrittenRows {
         let entry_bytes = 2 * size_of::<(Vec<u8>, TableRows)>();
         let bytes =
             |(prefix, table): (&Vec<u8>, &TableRows)| prefix.len() + table.buckets.capacity() * size_of::<u64>();
-        self.lock().by_prefix.iter().map(|entry| entry_bytes + bytes(entry)).sum()
+        lock(&self.0).by_prefix.iter().map(|entry| entry_bytes + bytes(entry)).sum()
     }
 
     /// Returns the unflushed rows of a table, or `None` if they are unknown.
     pub(crate) fn of_table(&self, table_prefix: &[u8]) -> Option<UnflushedRows> {
-        let Tables { by_prefix, awaits_flush, .. } = &mut *self.lock();
+        let Tables { by_prefix, awaits_flush, .. } = &mut *lock(&self.0);
         let Some(table) = by_prefix.get_mut(table_prefix) else {
             return (by_prefix.len() < TABLES_MAX).then(|| UnflushedRows { buckets: Vec::new(), copies: None });
         };

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use quorate_protocol::replica::{ChunkDir, ChunkFile, FileName, ReadError, UnreadableCopy};
@@ -22,6 +22,7 @@ use crate::directory::DIRECTORY_MODE;
 use crate::meta::{self, MetaStore};
 use crate::options::StoreOptions;
 use crate::stats::StorageStats;
+use crate::threads::lock;
 
 /// The start of the name of a dropped partition's directory.
 const DROPPED_PREFIX: &str = "dropped-";
@@ -519,10 +520,6 @@ fn subdir_path(partition: &Path, number: u8) -> PathBuf {
 
 pub(super) fn file_path(root: &Path, partition: PartitionId, name: FileName) -> PathBuf {
     subdir_path(&partition_path(root, partition), FileName::subdirectory(name.position)).join(name.to_string())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -22,8 +22,7 @@ mod identity;
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::thread::{self, JoinHandle};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::replica::{FileJob, FileOutcome, FileTask, ReadError, ReadId, UnreadableCopy};
@@ -33,6 +32,7 @@ pub(crate) use self::files::ChunkStore;
 pub use self::identity::{ChunkDirError, chunk_dir_path};
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
 use crate::job_pool::{Job, JobPool, JobQueue, PoolLimits};
+use crate::threads::StorageThread;
 
 /// Four threads read and verify several GB/s. A hard disk needs over ten seconds for a full queue.
 const READS: PoolLimits = PoolLimits { name: "chunk-read", threads: 4, jobs_max: 1024 };
@@ -99,11 +99,10 @@ impl ChunkQueues {
 /// The threads that access chunk files. Dropping this stops them, and rejects the queued jobs.
 #[derive(Debug)]
 pub(crate) struct ChunkThreads {
+    _watcher: StorageThread,
     reads: JobPool<ChunkJob>,
     writes: JobPool<ChunkJob>,
     background: JobPool<ChunkJob>,
-    /// The watching thread, which stops when the sender is dropped.
-    watcher: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
 impl ChunkThreads {
@@ -117,28 +116,17 @@ impl ChunkThreads {
             let threads = limits.threads * (read_threads / READ_THREADS_PER_STEP).max(1);
             PoolLimits { threads, ..limits }
         };
-        let (stop, stopped) = mpsc::channel();
         let watched = Arc::clone(store);
-        let run = move || watch(&watched, &partitions, &stopped);
         Ok(Self {
             reads: JobPool::spawn(store, scaled(READS))?,
             writes: JobPool::spawn(store, scaled(WRITES))?,
             background: JobPool::spawn(store, BACKGROUND)?,
-            watcher: Some((stop, thread::Builder::new().name("chunk-watch".to_owned()).spawn(run)?)),
+            _watcher: StorageThread::with_channel("chunk-watch", move |stopped| watch(&watched, &partitions, stopped))?,
         })
     }
 
     pub(crate) fn queues(&self) -> ChunkQueues {
         ChunkQueues { reads: self.reads.queue(), writes: self.writes.queue(), background: self.background.queue() }
-    }
-}
-
-impl Drop for ChunkThreads {
-    fn drop(&mut self) {
-        if let Some((stop, thread)) = self.watcher.take() {
-            drop(stop);
-            thread.join().expect("chunk directory thread panicked");
-        }
     }
 }
 

@@ -25,8 +25,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::thread::{self, JoinHandle};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime};
 
 use rocksdb::properties::MIN_LOG_NUMBER_TO_KEEP;
@@ -36,6 +35,7 @@ use crate::database::Database;
 use crate::sampling::sample_write_stall;
 use crate::space::blob_usage;
 use crate::sync_watermark::WATERMARK_FILE;
+use crate::threads::StorageThread;
 
 /// The shortest pause between checks, while files come and go. A deleted file keeps its space until the next check.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -55,7 +55,7 @@ pub(crate) const CURRENT_FILE: &str = "CURRENT";
 #[derive(Debug)]
 pub(crate) struct FileWatcher {
     pub(crate) held_max: usize,
-    thread: Option<(Sender<()>, JoinHandle<()>)>,
+    _thread: StorageThread,
 }
 
 impl FileWatcher {
@@ -78,18 +78,7 @@ impl FileWatcher {
             held_max,
         };
         files.find_changes()?;
-        let (stop, stopped) = mpsc::channel();
-        let thread = thread::Builder::new().name("file-watch".to_owned()).spawn(move || files.run(&stopped))?;
-        Ok(Self { held_max, thread: Some((stop, thread)) })
-    }
-}
-
-impl Drop for FileWatcher {
-    fn drop(&mut self) {
-        if let Some((stop, thread)) = self.thread.take() {
-            drop(stop);
-            thread.join().expect("file watcher thread panicked");
-        }
+        Ok(Self { held_max, _thread: StorageThread::with_channel("file-watch", move |stopped| files.run(stopped))? })
     }
 }
 

@@ -9,8 +9,8 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::fs::Advice;
@@ -20,6 +20,7 @@ use super::POLL_INTERVAL;
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::space::number_after;
+use crate::threads::lock;
 
 /// The time for which a read must keep failing. It is the timeout after which Linux resets a disk.
 pub(crate) const CONFIRM_AFTER: Duration = Duration::from_secs(30);
@@ -39,10 +40,6 @@ struct FailedRead {
 }
 
 impl BadSectors {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, FailedRead>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records an I/O error, of which RocksDB provides only the text. Returns whether its file has a bad sector.
     pub(crate) fn record(&self, family: CfName, message: &str) -> bool {
         let has_code = |code: Errno| code.to_string().split(" (").next().is_some_and(|text| message.contains(text));
@@ -53,12 +50,12 @@ impl BadSectors {
         let offset = number_after(message, " offset ").unwrap_or(0);
         let end = offset.saturating_add(number_after(message, " len ").unwrap_or(u64::MAX));
         let read = FailedRead { family, bytes: offset..end, since: Instant::now(), is_confirmed: false };
-        self.lock().entry(file.to_owned()).or_insert(read).is_confirmed
+        lock(&self.0).entry(file.to_owned()).or_insert(read).is_confirmed
     }
 
     /// Repeats the failed reads. Returns whether one of them may be a bad sector that was not confirmed before.
     pub(crate) fn poll(&self, database: &Database, now: Instant) -> bool {
-        let failed = self.lock().clone();
+        let failed = lock(&self.0).clone();
         if failed.is_empty() {
             return false;
         }
@@ -72,7 +69,7 @@ impl BadSectors {
         for (file, mut read) in failed {
             let error = read_uncached(&dir.join(&file), &read.bytes).err();
             let Some(error) = error.filter(|error| error.kind() != io::ErrorKind::NotFound) else {
-                self.lock().remove(&file);
+                lock(&self.0).remove(&file);
                 continue;
             };
             if !is_disk_readable {
@@ -84,9 +81,9 @@ impl BadSectors {
             if read.is_confirmed && !was_confirmed {
                 database.record_corruption(read.family, &format!("{file} has a bad sector: {error}"));
             }
-            self.lock().insert(file, read);
+            lock(&self.0).insert(file, read);
         }
-        let are_tables_unreadable = !is_disk_readable && !self.lock().is_empty();
+        let are_tables_unreadable = !is_disk_readable && !lock(&self.0).is_empty();
         database.stats().io.are_tables_unreadable.store(are_tables_unreadable, Ordering::Relaxed);
         has_new
     }

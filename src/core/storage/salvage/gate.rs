@@ -3,8 +3,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Instant;
 
-use super::lock;
 use crate::column_family::CfName;
+use crate::threads::lock;
 
 /// A lock that lets one column family at a time be replaced, while writes to the others continue.
 #[derive(Debug, Default)]

@@ -33,8 +33,8 @@ pub(crate) mod stage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -49,6 +49,7 @@ use crate::job_pool::{Job, JobQueue};
 use crate::read_pool::{JOBS_MAX, ReadJob};
 use crate::rebuild::{RebuildError, Rebuilder, remove_dir};
 use crate::sampling::disk_stats;
+use crate::threads::{StorageThread, lock};
 
 /// The pause between two rounds of the salvage thread. Shards poll at the same rate.
 const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1_000 });
@@ -157,35 +158,16 @@ impl SalvageState {
     }
 }
 
-/// A handle to the salvage thread. Dropping it aborts the work in progress.
-#[derive(Debug)]
-pub(crate) struct SalvageThread {
-    stopping: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl SalvageThread {
-    pub(crate) fn spawn(
-        database: Arc<Database>,
-        control: Arc<CompactionControl>,
-        reads: Arc<JobQueue<ReadJob>>,
-    ) -> std::io::Result<Self> {
-        let stopping = Arc::new(AtomicBool::new(false));
-        let flag = Arc::clone(&stopping);
-        let thread =
-            thread::Builder::new().name("salvage".to_owned()).spawn(move || run(&database, &control, &reads, &flag))?;
-        Ok(Self { stopping, thread: Some(thread) })
-    }
-}
-
-impl Drop for SalvageThread {
-    fn drop(&mut self) {
-        self.stopping.store(true, Ordering::SeqCst);
-        if let Some(thread) = self.thread.take() {
-            thread.thread().unpark();
-            thread.join().expect("salvage thread panicked");
-        }
-    }
+/// Starts the salvage thread. Stopping it aborts the work in progress.
+pub(crate) fn spawn(
+    database: Arc<Database>,
+    control: Arc<CompactionControl>,
+    reads: Arc<JobQueue<ReadJob>>,
+) -> std::io::Result<StorageThread> {
+    let stopping = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&stopping);
+    let stop = move || flag.store(true, Ordering::SeqCst);
+    StorageThread::spawn("salvage", move || run(&database, &control, &reads, &stopping), stop)
 }
 
 fn run(database: &Database, control: &CompactionControl, reads: &JobQueue<ReadJob>, stopping: &AtomicBool) {
@@ -442,8 +424,4 @@ impl<'db> SalvageJob<'db> {
             tracing::warn!(family = self.reader.family.as_str(), %error, "cannot salvage a corrupt column family yet");
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
