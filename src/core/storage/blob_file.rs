@@ -60,7 +60,7 @@ impl BlobFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Self::list(database, self.family).contains(self),
             Err(error) => {
                 tracing::warn!(path = %self.path.display(), %error, "failed to check a blob file");
-                database.bad_sectors().record(self.family, &format!("{}: {error}", self.path.display()))
+                database.bad_sectors.record(self.family, &format!("{}: {error}", self.path.display()))
             }
         }
     }

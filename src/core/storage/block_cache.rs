@@ -38,7 +38,7 @@ impl BlockCache {
         let partitions = database.partitions().len();
         // If the directory cannot be listed, the next call corrects the capacity.
         let files = fs::read_dir(database.db().path()).map_or(0, Iterator::count);
-        let buckets: usize = database.families().iter().map(|family| family.written_rows().memory_bytes()).sum();
+        let buckets: usize = database.families().iter().map(|family| family.written_rows.memory_bytes()).sum();
         let taken = (partitions * PARTITION_BYTES + files * FILE_BYTES + buckets).saturating_sub(PLANNED_BYTES);
         let left = self.configured_bytes.saturating_sub(taken);
         let capacity_min = self.configured_bytes / CAPACITY_MIN_DIVISOR;

@@ -32,67 +32,27 @@ impl fmt::Debug for ShardCallbacks {
     }
 }
 
-/// The result of an asynchronous storage operation: a read, a scan or the creation of a partition.
+/// The result of an asynchronous storage operation: a read, a scan or the creation of a partition. `id` is the ID that
+/// the shard assigned to the operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the comments of the variants describe the fields")]
 pub enum ReadCompletion {
     /// The column family that the shard requested for a partition now exists.
     PartitionCreated(PartitionId),
-    /// The result of a job on chunk files.
-    File {
-        /// The ID that the shard assigned to the job.
-        id: ReadId,
-        /// The result.
-        outcome: FileOutcome,
-        /// The time for which the job ran.
-        elapsed: Duration,
-    },
-    /// The result of a point lookup.
-    Read {
-        /// The ID that the shard assigned to the read.
-        id: ReadId,
-        /// The item record, or `None` if the item does not exist. An error never means that the item is absent.
-        result: Result<Option<Bytes>, ReadError>,
-    },
-    /// The result of listing one page of a partition's items with their hashes.
-    Items {
-        /// The ID that the shard assigned to the read.
-        id: ReadId,
-        /// The page of items, or the read error.
-        result: Result<ItemPage, ReadError>,
-    },
-    /// The result of comparing one page of records with the digest index.
-    Scrub {
-        /// The ID that the shard assigned to the read.
-        id: ReadId,
-        /// The mismatches in the page, or the read error.
-        result: Result<ScrubPage, ReadError>,
-    },
-    /// The result of a range read: one page of the items that share a key.
-    Range {
-        /// The ID that the shard assigned to the read.
-        id: ReadId,
-        /// One page of the items in the requested sort-key range, or the read error.
-        result: Result<RangePage, ReadError>,
-    },
-    /// The result of listing one page of the writes stored for hinted handoff.
-    Hints {
-        /// The ID that the shard assigned to the read.
-        id: ReadId,
-        /// The page of hints, or the read error.
-        result: Result<HintPage, ReadError>,
-    },
-    /// The result of reading one page of a feed log.
-    Feed {
-        /// The ID that the shard assigned to the read.
-        id: ReadId,
-        /// The rows, or the read error.
-        result: Result<Vec<StoredFeedRow>, ReadError>,
-    },
-    /// A page of item keys from a scan. It is empty only at the end of the range.
-    Scan {
-        /// The ID that the shard assigned to the scan.
-        id: ReadId,
-        /// The page of keys, or the read error.
-        result: Result<ScanPage, ReadError>,
-    },
+    /// The outcome of a job on chunk files, and the time for which it ran.
+    File { id: ReadId, outcome: FileOutcome, elapsed: Duration },
+    /// The record of an item, or `None` if the item does not exist. An error never means that the item is absent.
+    Read { id: ReadId, result: Result<Option<Bytes>, ReadError> },
+    /// One page of a partition's items with their hashes.
+    Items { id: ReadId, result: Result<ItemPage, ReadError> },
+    /// The mismatches between one page of records and the digest index.
+    Scrub { id: ReadId, result: Result<ScrubPage, ReadError> },
+    /// One page of the items that share a key and are in the requested range of sort keys.
+    Range { id: ReadId, result: Result<RangePage, ReadError> },
+    /// One page of the writes stored for hinted handoff.
+    Hints { id: ReadId, result: Result<HintPage, ReadError> },
+    /// One page of a feed log.
+    Feed { id: ReadId, result: Result<Vec<StoredFeedRow>, ReadError> },
+    /// One page of item keys from a scan. It is empty only at the end of the range.
+    Scan { id: ReadId, result: Result<ScanPage, ReadError> },
 }

@@ -71,9 +71,9 @@ pub(crate) struct ColumnFamily {
     /// The number of memtable entries that scans have sorted recently, and since the last flush was requested.
     sorted_entries: AtomicU64,
     base_level: AtomicU64,
-    written_rows: WrittenRows,
-    space: SpaceTracker,
-    salvage: SalvageState,
+    pub(crate) written_rows: WrittenRows,
+    pub(crate) space: SpaceTracker,
+    pub(crate) salvage: SalvageState,
     is_replaced: AtomicBool,
     compactions_disabled: AtomicBool,
 }
@@ -96,14 +96,6 @@ impl ColumnFamily {
 
     pub(crate) fn name(&self) -> CfName {
         self.name
-    }
-
-    pub(crate) fn written_rows(&self) -> &WrittenRows {
-        &self.written_rows
-    }
-
-    pub(crate) fn salvage(&self) -> &SalvageState {
-        &self.salvage
     }
 
     /// Returns whether another column family has taken this one's name, so that its handle must be looked up again.
@@ -133,10 +125,6 @@ impl ColumnFamily {
     /// Records the value of RocksDB's option `max_bytes_for_level_base`.
     pub(crate) fn set_base_level(&self, bytes: u64) {
         self.base_level.store(bytes, Ordering::Relaxed);
-    }
-
-    pub(crate) fn space(&self) -> &SpaceTracker {
-        &self.space
     }
 
     /// Returns the column family's name in RocksDB.

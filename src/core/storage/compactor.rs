@@ -304,7 +304,7 @@ impl<F: Fn() -> u64> Compactor<F> {
     /// Measures `family`, after lowering its replaced bytes by those that automatic compactions have removed.
     fn measure(&self, family: &Arc<ColumnFamily>) -> SpaceUsage {
         let mut usage = SpaceUsage::measure(&self.database, family);
-        let removed = family.space().overestimate(&usage);
+        let removed = family.space.overestimate(&usage);
         // The database reports a failure to the shards.
         if removed >= REPLACED_BYTES_MIN && self.subtract_replaced(family, removed).is_ok() {
             usage.replaced -= removed;
@@ -314,7 +314,7 @@ impl<F: Fn() -> u64> Compactor<F> {
 
     fn subtract_replaced(&self, family: &Arc<ColumnFamily>, bytes: u64) -> Result<(), CompactError> {
         let change = SpaceChange { replaced: 0_i64.saturating_sub_unsigned(bytes), deleted: 0 };
-        let _gate = self.database.swap_gate().begin_write(|name| name == CfName::Hints);
+        let _gate = self.database.swap_gate.begin_write(|name| name == CfName::Hints);
         write_with_replaced(&self.database, WriteBatch::default(), &WriteOptions::default(), &[(family, change)])
             .map(drop)
             .map_err(|DiskFailure(message)| CompactError::Storage(message))
@@ -340,7 +340,7 @@ impl<F: Fn() -> u64> Compactor<F> {
             if self.is_stopping() || lock(&self.control.manual).requested {
                 return;
             }
-            usage.replaced = usage.replaced.saturating_sub(family.space().pinned().kept_by(oldest_pin(&self.database)));
+            usage.replaced = usage.replaced.saturating_sub(family.space.pinned().kept_by(oldest_pin(&self.database)));
             let is_idle = self.last_replaced.insert(family.name(), usage.replaced) == Some(usage.replaced);
             let trigger = self.disk_trigger().unwrap_or(if is_idle { Trigger::Prompt } else { Trigger::Busy });
             if !trigger.is_due(&usage) {
@@ -389,13 +389,13 @@ impl<F: Fn() -> u64> Compactor<F> {
         let deleted = total.saturating_sub(std::mem::replace(&mut self.last_deleted, total));
         let log_bytes = wal_bytes(&self.database);
         self.logged_deleted = self.logged_deleted.saturating_add(deleted).min(log_bytes);
-        let worthwhile = (log_bytes / 3).max(self.database.tuning().write_buffer_bytes() / 16);
+        let worthwhile = (log_bytes / 3).max(self.database.tuning.write_buffer_bytes() / 16);
         self.logged_deleted >= worthwhile && deleted <= self.logged_deleted / 100
     }
 
     /// Adapts the base levels to the number of partitions, which changes when the node joins or the cluster is resized.
     fn resize_base_levels(&self, families: &[(Arc<ColumnFamily>, SpaceUsage)]) {
-        let bytes = self.database.tuning().base_level_bytes(self.database.partitions().len());
+        let bytes = self.database.tuning.base_level_bytes(self.database.partitions().len());
         let needs_resize = |(family, usage): &&(Arc<ColumnFamily>, SpaceUsage)| {
             let is_far_off = bytes.abs_diff(family.base_level()) > bytes.min(family.base_level()) / 2;
             // The size makes no difference to a partition that is nearly empty.
@@ -413,12 +413,12 @@ impl<F: Fn() -> u64> Compactor<F> {
     pub(crate) fn compact_next_span(&mut self, now: Instant) -> Option<Duration> {
         let database = Arc::clone(&self.database);
         let elapsed = now.duration_since(std::mem::replace(&mut self.span_debt_updated, now));
-        let earned = database.deleted_spans().take_read_time().clamp(elapsed / 100, elapsed / 10);
+        let earned = database.deleted_spans.take_read_time().clamp(elapsed / 100, elapsed / 10);
         self.span_debt = self.span_debt.saturating_sub(earned);
         if self.span_debt >= SPAN_BUDGET_MAX || self.is_stopping() {
             return None;
         }
-        let span = database.deleted_spans().take_costliest()?;
+        let span = database.deleted_spans.take_costliest()?;
         let family = database.family(span.family)?;
         let pin = oldest_pin(&database);
         // A pin keeps all later deletions, so a second compaction under it would be in vain.
@@ -428,7 +428,7 @@ impl<F: Fn() -> u64> Compactor<F> {
         let last_level = BottommostLevelCompaction::ForceOptimized;
         let used = self.attempt(&family, |compactor| compactor.rewrite(&family, Some(&span.keys), 0, last_level));
         self.span_debt += used;
-        database.deleted_spans().forget(&span);
+        database.deleted_spans.forget(&span);
         Some(used)
     }
 
@@ -499,14 +499,14 @@ impl<F: Fn() -> u64> Compactor<F> {
         let pin = oldest_pin(&self.database);
         self.rewrite(family, None, blob_bytes, last_level)?;
         // Under a pin, only the bytes from before it are surely freed. The others stay counted until it has ended.
-        let earlier = family.space().pinned();
+        let earlier = family.space.pinned();
         let freed = if pin.is_none() {
-            family.space().finish_merge(usage.deleted);
+            family.space.finish_merge(usage.deleted);
             usage.replaced
         } else {
             usage.replaced.min(earlier.bytes - earlier.kept_by(pin))
         };
-        family.space().set_pinned(PinnedBytes { bytes: usage.replaced - freed, before });
+        family.space.set_pinned(PinnedBytes { bytes: usage.replaced - freed, before });
         if freed > 0 { self.subtract_replaced(family, freed) } else { Ok(()) }
     }
 

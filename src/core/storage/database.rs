@@ -63,29 +63,32 @@ self_cell::self_cell!(
 /// The open RocksDB instance, with the commit, fsync and failure state that all storage threads share.
 pub(crate) struct Database {
     open: OpenDb,
-    swap_gate: SwapGate,
-    tuning: Tuning,
+    pub(crate) swap_gate: SwapGate,
+    pub(crate) tuning: Tuning,
     family_options: CfOptions,
     block_cache: BlockCache,
-    copy_budget: CopyBudget,
+    pub(crate) copy_budget: CopyBudget,
     sync: SyncFn,
     watermark: SyncWatermark,
-    meta_cache: MetaCache,
+    pub(crate) meta_cache: MetaCache,
     /// Serializes commits, so that nothing is appended to the write-ahead log after a failed write. Recovery would miss
     /// any commit beyond that point.
     commit_lock: Mutex<()>,
     /// The sequence number of the latest commit, or 0 before the first.
     committed: AtomicU64,
     failure: OnceLock<String>,
-    sync_queue: SyncQueue,
+    /// The queue of requests for the fsync thread.
+    pub(crate) sync_queue: SyncQueue,
     /// A coarse clock for the age of unflushed writes. It starts at 1 and is advanced by the memtable flusher thread.
     tick: AtomicU32,
     /// The column families in which a read has found a corrupt block.
     corrupt_families: Mutex<BTreeSet<CfName>>,
-    bad_sectors: BadSectors,
-    seek_points: SeekPoints,
-    deleted_spans: DeletedSpans,
-    stats: Arc<SharedStats>,
+    pub(crate) bad_sectors: BadSectors,
+    /// The positions that recent reverse range reads have found.
+    pub(crate) seek_points: SeekPoints,
+    /// The spans in which reads have stepped over RocksDB deletions.
+    pub(crate) deleted_spans: DeletedSpans,
+    pub(crate) stats: Arc<SharedStats>,
 }
 
 /// The message of a fatal write or fsync error, after which the database accepts no more commits.
@@ -130,17 +133,9 @@ impl Database {
         }
     }
 
-    pub(crate) const fn copy_budget(&self) -> &CopyBudget {
-        &self.copy_budget
-    }
-
     /// Returns the underlying RocksDB instance.
     pub(crate) fn db(&self) -> &DB {
         self.open.borrow_owner()
-    }
-
-    pub(crate) fn swap_gate(&self) -> &SwapGate {
-        &self.swap_gate
     }
 
     /// Returns the fsync function, for reuse when the database is reopened.
@@ -148,37 +143,14 @@ impl Database {
         Arc::clone(&self.sync)
     }
 
-    pub(crate) fn meta_cache(&self) -> &MetaCache {
-        &self.meta_cache
-    }
-
     /// Returns the RocksDB options with which column families of the kind of `name` were opened.
     pub(crate) fn family_options(&self, name: CfName) -> &Options {
         self.family_options.get(name)
     }
 
-    pub(crate) fn tuning(&self) -> &Tuning {
-        &self.tuning
-    }
-
-    /// Returns the spans in which reads have stepped over RocksDB deletions.
-    pub(crate) fn deleted_spans(&self) -> &DeletedSpans {
-        &self.deleted_spans
-    }
-
-    /// Returns the positions that recent reverse range reads have found.
-    pub(crate) fn seek_points(&self) -> &SeekPoints {
-        &self.seek_points
-    }
-
     /// Fits the block cache to the present partitions and files.
     pub(crate) fn resize_block_cache(&self) {
         self.block_cache.resize(self);
-    }
-
-    /// Returns the queue of requests for the fsync thread.
-    pub(crate) fn sync_queue(&self) -> &SyncQueue {
-        &self.sync_queue
     }
 
     /// Looks up a column family by name, which costs a lock, a search and two reference count updates. Meant for
@@ -395,10 +367,6 @@ impl Database {
         is_damage
     }
 
-    pub(crate) fn bad_sectors(&self) -> &BadSectors {
-        &self.bad_sectors
-    }
-
     pub(crate) fn is_corrupt(&self, name: CfName) -> bool {
         lock(&self.corrupt_families).contains(&name)
     }
@@ -425,11 +393,6 @@ impl Database {
             };
             tracing::error!(family = %name, error = message, "a table or blob file is corrupt; {outlook}");
         }
-    }
-
-    /// Returns the storage stats from which metrics are produced.
-    pub(crate) fn stats(&self) -> &Arc<SharedStats> {
-        &self.stats
     }
 
     /// Returns the column families in which corruption was detected.

@@ -92,7 +92,7 @@ pub(crate) fn read_scan_page(
     // memtable shortly before iterators get its table file, but the flush runs until then.
     let is_flushed =
         || [NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_FLUSHES].iter().all(|count| database.int_property(name, count) == 0);
-    let unflushed = if range.table.is_empty() { None } else { family.written_rows().of_table(&range.prefix()) };
+    let unflushed = if range.table.is_empty() { None } else { family.written_rows.of_table(&range.prefix()) };
     let (cursor, copies) = match unflushed.filter(|rows| rows.copies.is_none() || snapshot.is_none() && is_flushed()) {
         // Index rows have no prefix filters, so this iterator sees all of them that are in table files.
         Some(UnflushedRows { buckets, copies }) => {
@@ -107,7 +107,7 @@ pub(crate) fn read_scan_page(
     let cursor = merged.into_inner();
     // No compaction would change what a snapshot sees.
     if snapshot.is_none() {
-        database.deleted_spans().report(name, deletions, page.items.len() + page.omitted.count, || {
+        database.deleted_spans.report(name, deletions, page.items.len() + page.omitted.count, || {
             range.first_row()..cursor.iter.key().map_or_else(|| prefix_end(range.prefix()), <[u8]>::to_vec)
         });
     }

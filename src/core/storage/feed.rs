@@ -30,7 +30,7 @@ pub(crate) fn write_feed(writer: &mut CfWriter<'_>, changes: &FeedWrites, batch:
 
 /// Replaces the column family with an empty one if it is corrupt. That must have been recorded durably.
 pub(crate) fn discard_corrupt_feed(database: &Database) -> Result<(), DiskFailure> {
-    let _swap = database.swap_gate().begin_swap(CfName::Feed);
+    let _swap = database.swap_gate.begin_swap(CfName::Feed);
     if !database.is_corrupt(CfName::Feed) {
         return Ok(());
     }

@@ -64,7 +64,7 @@ impl FlushRetrier {
         let waiting = |name| database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
         let mut failed = database.families();
         failed.retain(|family| waiting(family.name()) > 0);
-        database.stats().io.is_retrying_flushes.store(!failed.is_empty(), Ordering::Relaxed);
+        database.stats.io.is_retrying_flushes.store(!failed.is_empty(), Ordering::Relaxed);
         // RocksDB refuses every flush while any column family is at its limit, so all limits are raised first.
         for family in &failed {
             set_memtable_limit(database, family.name(), waiting(family.name()) + RETRY_HEADROOM);

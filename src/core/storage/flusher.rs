@@ -118,7 +118,7 @@ impl Flusher {
                 if round % ROUNDS_PER_SAMPLE == 1 {
                     let mut stats = database_stats.clone();
                     chunks.add_to_sample(&mut stats);
-                    database.stats().set_sample(stats);
+                    database.stats.set_sample(stats);
                 }
             }
         };
@@ -158,7 +158,7 @@ pub(crate) fn flush_round(database: &Database, round: u32, checked: &mut u64) {
     let mut count = usize::from(is_old && is_log_round);
     let sequence = database.db().latest_sequence_number();
     if sequence != *checked {
-        let budget = database.tuning().write_buffer_bytes();
+        let budget = database.tuning.write_buffer_bytes();
         let size = |family: &Arc<ColumnFamily>| database.int_property(family.name(), CUR_SIZE_ACTIVE_MEM_TABLE);
         count = count.max(flushes_for_budget(&unflushed.iter().map(size).collect::<Vec<_>>(), budget));
         if is_log_round && is_log_too_long(database, budget) {
@@ -229,7 +229,7 @@ pub(crate) fn request_flush(database: &Database, family: &ColumnFamily, wait: bo
     let mut options = FlushOptions::default();
     options.set_wait(wait);
     family.clear_dirty();
-    if let Err(error) = family.written_rows().flush(|| database.db().flush_cf_opt(&handle, &options)) {
+    if let Err(error) = family.written_rows.flush(|| database.db().flush_cf_opt(&handle, &options)) {
         // The flush could not start. `flush_retry` handles later failures. RocksDB keeps the memtable in both cases.
         tracing::warn!(family = family.as_str(), error = %error.into_string(), "failed to flush a memtable");
         family.mark_dirty(database.tick());

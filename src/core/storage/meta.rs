@@ -107,29 +107,22 @@ impl<'store> MetaStore<'store> {
 
     /// Returns the directory's disk, node and cluster IDs, or `None` before the first boot.
     pub fn identity(&self) -> Result<Option<DiskIdentity>, MetaError> {
-        let Some(record) = self.record(IDENTITY)? else {
-            return Ok(None);
-        };
-        match parse_identity(&record) {
-            Some(identity) => Ok(Some(identity)),
-            None => Err(MetaError::Malformed { record: IDENTITY, found: record.len() }),
-        }
+        self.parsed(IDENTITY, parse_identity)
     }
 
     /// Returns the number of times that a server has booted from this data directory, or `None` before the first boot.
     pub fn generation(&self) -> Result<Option<BootGeneration>, MetaError> {
-        let Some(record) = self.record(GENERATION)? else {
-            return Ok(None);
-        };
-        match <[u8; 8]>::try_from(record.as_ref()) {
-            Ok(bytes) => Ok(Some(BootGeneration::new(u64::from_be_bytes(bytes)))),
-            Err(_) => Err(MetaError::Malformed { record: GENERATION, found: record.len() }),
-        }
+        self.parsed(GENERATION, |record| record.try_into().ok().map(u64::from_be_bytes).map(BootGeneration::new))
+    }
+
+    fn parsed<T>(self, name: &'static str, parse: impl Fn(&[u8]) -> Option<T>) -> Result<Option<T>, MetaError> {
+        let Some(record) = self.record(name)? else { return Ok(None) };
+        parse(&record).map(Some).ok_or(MetaError::Malformed { record: name, found: record.len() })
     }
 
     /// Returns the opaque metadata record `name`, or `None` if it does not exist.
     pub fn record(&self, name: &'static str) -> Result<Option<Bytes>, MetaError> {
-        if let Some(records) = self.database.meta_cache().records() {
+        if let Some(records) = self.database.meta_cache.records() {
             return Ok(records.get(name.as_bytes()).cloned());
         }
         let unreadable = |message| MetaError::Unreadable { record: name, message };
@@ -160,7 +153,7 @@ impl<'store> MetaStore<'store> {
     }
 
     fn write(self, changes: &[MetaChange]) -> Result<(), DiskFailure> {
-        let gate = self.database.swap_gate().begin_backed_up_write();
+        let gate = self.database.swap_gate.begin_backed_up_write();
         self.database.commit(|| meta_backup::write(self.database, changes))?;
         drop(gate);
         self.database.sync().map(|_| ())

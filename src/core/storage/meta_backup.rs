@@ -85,7 +85,7 @@ pub(crate) fn load(database: &Database) -> Result<(), RebuildError> {
         tracing::error!("the node's metadata is corrupt, and its backup is missing or corrupt");
         None
     };
-    *lock(&database.meta_cache().records) = records.map(Arc::new);
+    *lock(&database.meta_cache.records) = records.map(Arc::new);
     Ok(())
 }
 
@@ -103,7 +103,7 @@ fn read_backup(database: &Database) -> Result<Option<Records>, RebuildError> {
 
 /// Writes `changes` together with their backup. The caller must exclude swaps and other commits. An error is fatal.
 pub(crate) fn write(database: &Database, changes: &[MetaChange]) -> Result<(), String> {
-    let cache = database.meta_cache();
+    let cache = &database.meta_cache;
     let meta = CfWriter::resolve(database, CfName::Meta).ok_or(MISSING_CF_MESSAGE)?;
     let hints = CfWriter::resolve(database, CfName::Hints).ok_or("the hints column family is missing")?;
     let mut records = cache.records().map(Arc::unwrap_or_clone);
@@ -142,8 +142,8 @@ pub(crate) fn write(database: &Database, changes: &[MetaChange]) -> Result<(), S
 
 /// Writes the whole backup, unless this process has already written it to the current `hints` column family.
 pub(crate) fn refresh(database: &Database) -> Result<(), DiskFailure> {
-    if database.family(CfName::Hints).is_some_and(|hints| !database.meta_cache().is_backed_up_to(&hints)) {
-        let _gate = database.swap_gate().begin_backed_up_write();
+    if database.family(CfName::Hints).is_some_and(|hints| !database.meta_cache.is_backed_up_to(&hints)) {
+        let _gate = database.swap_gate.begin_backed_up_write();
         database.commit(|| write(database, &[]))?;
     }
     Ok(())
@@ -154,14 +154,14 @@ pub(crate) fn rebuild_if_corrupt(database: &Database) -> Result<(), RebuildError
     if !database.is_corrupt(CfName::Meta) {
         return Ok(());
     }
-    let _swap = database.swap_gate().begin_swap(CfName::Meta);
-    let Some(records) = database.meta_cache().records() else { return Ok(()) };
+    let _swap = database.swap_gate.begin_swap(CfName::Meta);
+    let Some(records) = database.meta_cache.records() else { return Ok(()) };
     let reader = SalvageReader::new(database, CfName::Meta)?;
     // `hints` may be corrupt too, and need these.
     let (configs, _) = reader.rows(KeyKind::ReplicaConfig)?;
     quarantine::add_files(&reader, CopyMode::Discard)?;
     // The earlier backup may be in a corrupt block too.
-    *lock(&database.meta_cache().backed_up_to) = Weak::new();
+    *lock(&database.meta_cache.backed_up_to) = Weak::new();
     database.commit(|| write(database, &[]))?;
     database.sync()?;
     database.sync_watermark()?;

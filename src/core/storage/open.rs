@@ -166,7 +166,7 @@ pub(crate) fn open_database(
     let failed = |source| OpenError::Rebuild { path: path.parent().unwrap_or(path).to_owned(), source };
     read_at_startup(&database, || meta_backup::load(&database)).map_err(failed)?;
     // After a crash in a swap of `hints`, the backup is in the staged copy. Writes must not hide a rollback, however.
-    if database.meta_cache().records().is_none()
+    if database.meta_cache.records().is_none()
         && synced.is_some_and(|synced| synced <= database.db().latest_sequence_number())
         && Rebuilder::new(&database).restore_staged_hints().map_err(failed)?
     {
@@ -254,7 +254,7 @@ fn check_formats(database: &Database) -> Result<(), OpenError> {
 /// Returns `true` if the column family has the supported format version, and `false` if it is new and empty. Anything
 /// else is an error.
 fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
-    if name == CfName::Meta && database.is_corrupt(name) && database.meta_cache().records().is_some() {
+    if name == CfName::Meta && database.is_corrupt(name) && database.meta_cache.records().is_some() {
         // The rebuild writes the record again. The `FORMAT` file has already been checked.
         return Ok(true);
     }

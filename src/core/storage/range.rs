@@ -104,13 +104,13 @@ fn read_page(
         let earlier_rows = builder.row_count();
         let KeyRange { partition, from, until, .. } = range;
         let span = if range.reverse {
-            read_reverse(&mut iter, range, builder, database.seek_points(), &mut budget)?..until.clone()
+            read_reverse(&mut iter, range, builder, &database.seek_points, &mut budget)?..until.clone()
         } else {
             from.clone()..read_forward(&mut iter, range, builder, &mut budget)?
         };
         let rows = builder.row_count() - earlier_rows;
         database
-            .deleted_spans()
+            .deleted_spans
             .report(CfName::Partition(*partition), deletions.count(), rows, || span.start.into()..span.end.into());
         Ok(())
     })

@@ -68,7 +68,7 @@ pub(crate) fn limits(threads: usize) -> PoolLimits {
 }
 
 fn record_result(database: &Database, bytes: usize) {
-    let recent = &database.stats().io.result_bytes;
+    let recent = &database.stats.io.result_bytes;
     let previous = recent.load(Ordering::Relaxed);
     recent.store(bytes.max(previous - previous / THREADS_MAX), Ordering::Relaxed);
 }
@@ -78,54 +78,39 @@ impl Job for ReadJob {
 
     fn run(self, database: &Database) {
         let Self { id, task, callbacks } = self;
-        let _running = database.stats().io.reads.start();
-        match task {
+        let _running = database.stats.io.reads.start();
+        let completion = match task {
             ReadTask::Read { partition, key } => {
                 let result = lookup(database, partition, &key);
                 record_result(database, result.iter().flatten().map(Bytes::len).sum());
-                (callbacks.completed)(ReadCompletion::Read { id, result });
-            }
-            ReadTask::Items(range) => {
-                let result = read_item_page(database, &range);
-                (callbacks.completed)(ReadCompletion::Items { id, result });
+                ReadCompletion::Read { id, result }
             }
             ReadTask::Range(range) => {
                 let result = read_range_page(database, &range);
                 record_result(database, result.as_ref().map_or(0, RangePage::bytes));
-                (callbacks.completed)(ReadCompletion::Range { id, result });
+                ReadCompletion::Range { id, result }
             }
-            ReadTask::Hints(range) => {
-                let result = read_hint_page(database, &range);
-                (callbacks.completed)(ReadCompletion::Hints { id, result });
-            }
-            ReadTask::Feed(range) => {
-                let result = read_feed_page(database, &range);
-                (callbacks.completed)(ReadCompletion::Feed { id, result });
-            }
+            ReadTask::Items(range) => ReadCompletion::Items { id, result: read_item_page(database, &range) },
+            ReadTask::Hints(range) => ReadCompletion::Hints { id, result: read_hint_page(database, &range) },
+            ReadTask::Feed(range) => ReadCompletion::Feed { id, result: read_feed_page(database, &range) },
+            ReadTask::Digests(range) => ReadCompletion::Items { id, result: read_digest_page(database, &range) },
+            ReadTask::Scrub(range) => ReadCompletion::Scrub { id, result: read_scrub_page(database, &range) },
             ReadTask::Scan(partition, range) => {
-                let result = read_scan_page(database, partition, &range, None);
-                (callbacks.completed)(ReadCompletion::Scan { id, result });
+                ReadCompletion::Scan { id, result: read_scan_page(database, partition, &range, None) }
             }
             ReadTask::Pinned(pin, partition, PinnedRead::Scan(range)) => {
-                (callbacks.completed)(ReadCompletion::Scan { id, result: pin.scan(partition, &range) });
+                ReadCompletion::Scan { id, result: pin.scan(partition, &range) }
             }
             ReadTask::Pinned(pin, partition, PinnedRead::Records(keys)) => {
-                (callbacks.completed)(ReadCompletion::Items { id, result: pin.read(partition, &keys) });
+                ReadCompletion::Items { id, result: pin.read(partition, &keys) }
             }
-            ReadTask::Digests(range) => {
-                let result = read_digest_page(database, &range);
-                (callbacks.completed)(ReadCompletion::Items { id, result });
-            }
-            ReadTask::Scrub(range) => {
-                let result = read_scrub_page(database, &range);
-                (callbacks.completed)(ReadCompletion::Scrub { id, result });
-            }
-        }
+        };
+        (callbacks.completed)(completion);
     }
 
     /// The memory plan allows for a result of 1 MiB in each thread.
     fn weight(database: &Database) -> usize {
-        (database.stats().io.result_bytes.load(Ordering::Relaxed) >> 20).max(1)
+        (database.stats.io.result_bytes.load(Ordering::Relaxed) >> 20).max(1)
     }
 
     fn is_bulk(&self) -> bool {

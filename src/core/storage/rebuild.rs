@@ -166,9 +166,8 @@ impl<'a> Rebuilder<'a> {
     fn staged_families(&self) -> Result<Vec<CfName>, RebuildError> {
         let dir = self.data_dir.join(REBUILD_DIR);
         let entries = match fs::read_dir(&dir) {
-            Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(source) => return Err(RebuildError::Io { path: dir, source }),
+            entries => entries.map_err(io_error(&dir))?,
         };
         let mut names = Vec::new();
         for entry in entries {

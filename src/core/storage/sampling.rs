@@ -56,7 +56,7 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
 pub(crate) fn sample_write_stall(database: &Database) {
     let property = |name| database.db().property_int_value(name).ok().flatten().unwrap_or_default();
     let rate = property(ACTUAL_DELAYED_WRITE_RATE);
-    let io = &database.stats().io;
+    let io = &database.stats.io;
     let any_family = |test: &dyn Fn(CfName) -> bool| database.families().iter().any(|family| test(family.name()));
     // RocksDB's own stall is not enough: `flush_retry` lifts it, and no job runs between two retries.
     let lacks_memtables = (rate > 0 || io.is_retrying_flushes.load(Ordering::Relaxed))

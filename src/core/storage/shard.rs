@@ -127,7 +127,7 @@ impl ShardHandle {
         token: Arc<()>,
     ) -> Self {
         let callbacks = Arc::new(callbacks);
-        database.sync_queue().register(&callbacks);
+        database.sync_queue.register(&callbacks);
         Self { database, queues, callbacks, item_cache_bytes, _token: token }
     }
 
@@ -137,13 +137,13 @@ impl ShardHandle {
     pub fn storage(&self) -> ShardStorage<'_> {
         let mut cache_only = ReadOptions::default();
         cache_only.set_read_tier(ReadTier::BlockCache);
-        let mut storage = ShardStorage {
+        ShardStorage {
             database: &self.database,
             queues: &self.queues,
             callbacks: &self.callbacks,
             writers: Vec::new(),
             unavailable: BTreeSet::new(),
-            hints: None,
+            hints: CfWriter::resolve(&self.database, CfName::Hints),
             feed: None,
             has_lost_hints: false,
             item_cache: ItemCache::new(self.item_cache_bytes),
@@ -151,9 +151,7 @@ impl ShardHandle {
             pool_ranges: 0,
             write_options: WriteOptions::default(),
             pins: BTreeMap::new(),
-        };
-        storage.hints = CfWriter::resolve(&self.database, CfName::Hints);
-        storage
+        }
     }
 }
 
@@ -168,7 +166,7 @@ impl<'db> ShardStorage<'db> {
             return Ok(self.database.committed());
         }
         let is_config = |mutation: &Mutation| mutation.key.first() == Some(&(KeyKind::ReplicaConfig as u8));
-        let swapping = self.database.swap_gate().begin_write(|name| match name {
+        let swapping = self.database.swap_gate.begin_write(|name| match name {
             CfName::Meta => batch.mutations.iter().any(is_config),
             _ => batch.mutations.iter().any(|mutation| family_of(mutation.partition, &mutation.key) == name),
         });
@@ -213,12 +211,12 @@ impl<'db> ShardStorage<'db> {
         if let Some(writer) = config_backup {
             writer.family.mark_dirty(tick);
         }
-        let copy_budget = self.database.copy_budget();
+        let copy_budget = &self.database.copy_budget;
         for (at, mutation) in batch.mutations.iter().enumerate() {
             if let Some(writer) = self.writer_for(mutation) {
-                writer.family.written_rows().record(mutation, copy_budget);
+                writer.family.written_rows.record(mutation, copy_budget);
                 writer.family.mark_dirty(tick);
-                writer.family.salvage().record_write(&mutation.key);
+                writer.family.salvage.record_write(&mutation.key);
             }
             self.item_cache.apply(mutation, batch.coordinated.binary_search(&at).is_ok());
         }
@@ -254,7 +252,7 @@ impl<'db> ShardStorage<'db> {
     /// Panics if `sequence` has not been committed yet.
     pub fn request_sync(&self, sequence: u64) {
         assert!(sequence <= self.database.committed(), "cannot sync an uncommitted sequence number");
-        self.database.sync_queue().request(sequence);
+        self.database.sync_queue.request(sequence);
     }
 
     /// Starts creating a partition's column family in the background. When
@@ -318,9 +316,7 @@ impl<'db> ShardStorage<'db> {
         if self.writers.len() <= index {
             self.writers.resize_with(index + 1, || None);
         }
-        if let Some(slot) = self.writers.get_mut(index) {
-            *slot = Some(writer);
-        }
+        self.writers[index] = Some(writer);
     }
 
     /// Releases the handles of `hints` and `feed` if those have been replaced.
@@ -340,7 +336,7 @@ impl<'db> ShardStorage<'db> {
             CfName::Partition(partition) => self.writer(partition),
             _ => self.hints.as_mut(),
         };
-        writer.is_some_and(|writer| writer.family.salvage().is_paused())
+        writer.is_some_and(|writer| writer.family.salvage.is_paused())
     }
 
     fn read_job(&self, id: ReadId, task: ReadTask) -> ReadJob {
@@ -351,7 +347,7 @@ impl<'db> ShardStorage<'db> {
     fn start_read(&self, id: ReadId, task: ReadTask) {
         let job = self.read_job(id, task);
         match self.database.family(job.task.family()) {
-            Some(family) => family.salvage().start_read(job, &self.queues.reads),
+            Some(family) => family.salvage.start_read(job, &self.queues.reads),
             None => self.queues.reads.push_or_reject(job),
         }
     }
@@ -417,7 +413,7 @@ impl Storage for ShardStorage<'_> {
         if self.is_paused(name) || !self.database.is_corrupt(name) {
             return None;
         }
-        let damage = self.writer(partition)?.family.salvage().report();
+        let damage = self.writer(partition)?.family.salvage.report();
         if let Damage::Items(keys) = &damage {
             for key in keys {
                 self.item_cache.remove(partition, key.as_bytes());
@@ -430,7 +426,7 @@ impl Storage for ShardStorage<'_> {
         let Some(family) = self.writer(partition).map(|writer| Arc::clone(&writer.family)) else { return false };
         // The shard's next commit reports a failure of this one.
         let commit_rows = || self.commit(&Batch { mutations: rows.to_vec(), ..Batch::default() }).is_ok();
-        family.salvage().request_discard(commit_rows)
+        family.salvage.request_discard(commit_rows)
     }
 
     fn take_hint_loss(&mut self) -> bool {

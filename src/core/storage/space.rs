@@ -133,9 +133,7 @@ pub(crate) fn load_replaced(database: &Database) {
         };
         match bytes {
             // Any of them may stem from deletes.
-            Ok(bytes) => {
-                *family.space().lock() = TrackerState { replaced: bytes, deleted: bytes, ..Default::default() }
-            }
+            Ok(bytes) => *family.space.lock() = TrackerState { replaced: bytes, deleted: bytes, ..Default::default() },
             Err(error) => {
                 let family = family.as_str();
                 tracing::warn!(family, error, "cannot read the size of the obsolete data; run `quorate compact`");
@@ -160,14 +158,14 @@ pub(crate) fn write_with_replaced(
     database.commit(|| {
         // The counts change only under the commit lock, so both loops compute the same totals.
         for (family, change) in changes {
-            let total = family.as_ref().space().lock().replaced.saturating_add_signed(change.replaced);
+            let total = family.as_ref().space.lock().replaced.saturating_add_signed(change.replaced);
             batch.put_cf(&handle, replaced_key(family.as_ref()), total.to_be_bytes());
         }
         database.db().write_opt(batch, options).map_err(rocksdb::Error::into_string)?;
         hints.mark_dirty(database.tick());
         // Publish after the write, or the compactor could reset bytes that its merge has not seen.
         for (family, change) in changes {
-            let mut state = family.as_ref().space().lock();
+            let mut state = family.as_ref().space.lock();
             state.replaced = state.replaced.saturating_add_signed(change.replaced);
             state.deleted = state.deleted.saturating_add(change.deleted);
         }
@@ -198,7 +196,7 @@ impl SpaceUsage {
         let db = database.db();
         let number = |name: &str| db.property_int_value_cf(&handle, name).ok().flatten().unwrap_or_default();
         // In this order, a concurrent write or flush cannot make the files seem to lack the replaced records.
-        let mut state = *family.space().lock();
+        let mut state = *family.space.lock();
         let memtables = number(CUR_SIZE_ALL_MEM_TABLES.as_str());
         let tables = number(LIVE_SST_FILES_SIZE.as_str());
         // This property visits every table file, so read it again only after a substantial change.
@@ -207,7 +205,7 @@ impl SpaceUsage {
         } else if state.replaced > 0 && tables.abs_diff(state.measured_tables) > tables / 8 {
             let text = db.property_value_cf(&handle, AGGREGATED_TABLE_PROPERTIES).ok().flatten().unwrap_or_default();
             let raw = ["raw key size=", "raw value size="].iter().filter_map(|label| number_after(&text, label)).sum();
-            for state in [&mut state, &mut *family.space().lock()] {
+            for state in [&mut state, &mut *family.space.lock()] {
                 state.measured_tables = tables;
                 state.measured_raw = raw;
             }

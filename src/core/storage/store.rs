@@ -168,7 +168,7 @@ impl Store {
         }
         let Self { pool, syncer, flusher, database, options, found_clean, booted, boot_state, directory, .. } = self;
         let sync = database.sync_fn();
-        let stats = Arc::clone(database.stats());
+        let stats = Arc::clone(&database.stats);
         drop(self.salvage);
         // This joins the threads and drops the last reference to the database, which closes it.
         drop((pool, self.chunk_threads, syncer, flusher, self.compactor, self.flush_retries, self.chunks, database));
@@ -213,7 +213,7 @@ impl Store {
             let missing_cf = || failed(DiskFailure(format!("column family {name} is missing")));
             CfWriter::resolve(&self.database, name).ok_or_else(missing_cf)
         };
-        let _gate = self.database.swap_gate().begin_backed_up_write();
+        let _gate = self.database.swap_gate.begin_backed_up_write();
         // `meta` has the backup; see `hints`.
         let writers = [resolve(CfName::Hints)?, resolve(CfName::Meta)?];
         let mut batch = WriteBatch::default();
@@ -240,7 +240,7 @@ impl Store {
             self.database.drop_family(CfName::Partition(partition)).map_err(failed)?;
             self.chunks.drop_partition(partition);
         }
-        let _gate = self.database.swap_gate().begin_backed_up_write();
+        let _gate = self.database.swap_gate.begin_backed_up_write();
         let hints = CfWriter::resolve(&self.database, CfName::Hints);
         let hints = hints.ok_or_else(|| failed(DiskFailure("the hints column family is missing".to_owned())))?;
         let mut batch = WriteBatch::default();
@@ -271,7 +271,7 @@ impl Store {
     /// Returns the shared storage stats, which remain valid across [`Store::create_partitions`].
     #[must_use]
     pub fn stats(&self) -> Arc<SharedStats> {
-        Arc::clone(self.database.stats())
+        Arc::clone(&self.database.stats)
     }
 
     /// Returns the interface to the compactor thread.

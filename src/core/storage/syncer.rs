@@ -28,11 +28,11 @@ use crate::threads::StorageThread;
 pub(crate) fn spawn(database: Arc<Database>, durability: Durability, interval: Duration) -> io::Result<StorageThread> {
     let shared = Arc::clone(&database);
     let run = move || run(&shared, durability, interval.max(INTERVAL_MIN));
-    StorageThread::spawn("fsync", run, move || database.sync_queue().stop())
+    StorageThread::spawn("fsync", run, move || database.sync_queue.stop())
 }
 
 fn run(database: &Database, durability: Durability, interval: Duration) {
-    let sync_queue = database.sync_queue();
+    let sync_queue = &database.sync_queue;
     loop {
         match sync_queue.wait_for_action(|| database.committed(), durability, interval) {
             SyncAction::Stop => return,

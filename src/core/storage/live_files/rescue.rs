@@ -65,7 +65,7 @@ impl LiveFiles {
         // all earlier write-ahead logs obsolete.
         File::options().append(true).create(true).open(&self.lock_path)?;
         let identity = identity_of(&self.lock_path, &self.path)?;
-        let gate = self.database.swap_gate().begin_backed_up_write();
+        let gate = self.database.swap_gate.begin_backed_up_write();
         meta_backup::write(&self.database, &[(meta::DIR_IDENTITY, Some(identity))]).map_err(io::Error::other)?;
         drop(gate);
         self.flush_memtables()?;

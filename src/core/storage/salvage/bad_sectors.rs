@@ -84,7 +84,7 @@ impl BadSectors {
             lock(&self.0).insert(file, read);
         }
         let are_tables_unreadable = !is_disk_readable && !lock(&self.0).is_empty();
-        database.stats().io.are_tables_unreadable.store(are_tables_unreadable, Ordering::Relaxed);
+        database.stats.io.are_tables_unreadable.store(are_tables_unreadable, Ordering::Relaxed);
         has_new
     }
 }
@@ -95,7 +95,7 @@ pub(crate) fn read_at_startup<T, E>(database: &Database, mut read: impl FnMut() 
     loop {
         match read() {
             Ok(found) => return Ok(found),
-            Err(_) if database.bad_sectors().poll(database, Instant::now()) => std::thread::sleep(POLL_INTERVAL),
+            Err(_) if database.bad_sectors.poll(database, Instant::now()) => std::thread::sleep(POLL_INTERVAL),
             // The salvage thread may just have confirmed it.
             Err(_) => return read(),
         }

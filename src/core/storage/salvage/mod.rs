@@ -183,7 +183,7 @@ fn run(database: &Database, control: &CompactionControl, reads: &JobQueue<ReadJo
         jobs.retain(|name, job| corrupt.contains(name) && job.reader.check_current().is_ok());
         // Releasing the last handle of a replaced column family deletes its files, which a shard should not wait for.
         finished.retain(|job| Arc::strong_count(&job.reader.family) > 1);
-        database.bad_sectors().poll(database, Instant::now());
+        database.bad_sectors.poll(database, Instant::now());
         for name in corrupt.into_iter().filter(|name| matches!(name, CfName::Partition(_) | CfName::Hints)) {
             let Ok(mut reader) = SalvageReader::new(database, name) else { continue };
             reader.stopping = Some(stopping);
@@ -206,7 +206,7 @@ fn prune_quarantine(database: &Database, reserve: u64) {
     // The compactor starts to hurry at the same level.
     let needs_space = disk_stats(path).is_some_and(|disk| disk.free_bytes / 2 < reserve);
     match quarantine::prune(&quarantine::root(path), needs_space) {
-        Ok(bytes) => database.stats().set_quarantine_bytes(bytes),
+        Ok(bytes) => database.stats.set_quarantine_bytes(bytes),
         Err(error) => tracing::warn!(%error, "failed to measure or remove the files in quarantine/"),
     }
 }
@@ -244,7 +244,7 @@ impl<'db> SalvageJob<'db> {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        lock(&self.reader.family.salvage().progress)
+        lock(&self.reader.family.salvage.progress)
     }
 
     /// Updates the report for the shard. Returns the mode in which the partition can now be copied, if any.
@@ -280,7 +280,7 @@ impl<'db> SalvageJob<'db> {
         }
         let items = self.next_report()?;
         self.progress().damage = Some(Damage::Items(items));
-        let is_reported = self.reader.family.salvage().is_reported.load(Ordering::Acquire);
+        let is_reported = self.reader.family.salvage.is_reported.load(Ordering::Acquire);
         Ok((is_reported && self.unreadable.is_empty() && self.has_all_names).then_some(CopyMode::Lossless))
     }
 
@@ -346,11 +346,11 @@ impl<'db> SalvageJob<'db> {
     /// Replaces the column family with a copy.
     fn salvage(&self, mode: CopyMode, reserve: u64, reads: &JobQueue<ReadJob>) -> Result<(), RebuildError> {
         let family = &self.reader.family;
-        let state = family.salvage();
+        let state = &family.salvage;
         *lock(&state.written) = Some(BTreeSet::new());
         state.records_writes.store(true, Ordering::Relaxed);
         // The commits that may have missed the flag must end before the copy begins.
-        drop(self.reader.database.swap_gate().begin_swap(family.name()));
+        drop(self.reader.database.swap_gate.begin_swap(family.name()));
         let result = StagedCopy::create(&self.reader, &self.gaps, mode, reserve).and_then(|copy| self.swap(copy));
         self.progress().is_discard_ready = false;
         *lock(&state.written) = None;
@@ -366,7 +366,7 @@ impl<'db> SalvageJob<'db> {
     fn swap(&self, mut copy: StagedCopy) -> Result<(), RebuildError> {
         let database = self.reader.database;
         let name = self.reader.family.name();
-        let state = self.reader.family.salvage();
+        let state = &self.reader.family.salvage;
         match copy.mode {
             CopyMode::Discard if name != CfName::Hints => self.wait_for_discard_request()?,
             CopyMode::Discard | CopyMode::Lossless => state.pause(),
@@ -379,7 +379,7 @@ impl<'db> SalvageJob<'db> {
                 break;
             }
         }
-        let _swap = database.swap_gate().begin_swap(name);
+        let _swap = database.swap_gate.begin_swap(name);
         self.reader.check_current()?;
         copy.complete(&self.reader)?;
         Rebuilder::new(database).replace(name)?;

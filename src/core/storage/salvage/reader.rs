@@ -337,7 +337,7 @@ impl<'db> SalvageReader<'db> {
         if let Err(error) = read_uncached(&path, &(0..u64::MAX)) {
             let is_damage = match error.kind() {
                 io::ErrorKind::NotFound => self.tables()?.iter().any(|file| file.name == name),
-                _ => self.database.bad_sectors().record(self.family.name(), &format!("{name}: {error}")),
+                _ => self.database.bad_sectors.record(self.family.name(), &format!("{name}: {error}")),
             };
             return if is_damage { Ok(None) } else { Err(io_error(&path)(error)) };
         }

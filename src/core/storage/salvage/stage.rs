@@ -209,7 +209,7 @@ impl<'a> RunWriter<'a> {
 
     /// Copies the rows that the shard has written since the last call, and returns their number.
     fn catch_up(&mut self) -> Result<usize> {
-        let keys = self.reader.family.salvage().take_written();
+        let keys = self.reader.family.salvage.take_written();
         keys.iter().try_for_each(|key| self.copy_written(key)).map(|()| keys.len())
     }
 }
@@ -255,7 +255,7 @@ impl Copier<'_> {
     /// Counts a copied row, and derives the missing rows that describe it.
     fn handle_copied(&mut self, key: &[u8], value: &[u8]) -> Result {
         // The writes during a long copy would not fit in memory.
-        for written in self.reader.family.salvage().take_written() {
+        for written in self.reader.family.salvage.take_written() {
             self.sort(&[&[WRITTEN_PREFIX][..], &written].concat(), &[])?;
         }
         let is_item = key.first() == Some(&(KeyKind::Item as u8));

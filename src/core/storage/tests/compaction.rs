@@ -272,7 +272,7 @@ fn scan_of_a_purged_table_requests_a_compaction() {
     assert_eq!(read_scan_page(database, PartitionId::new(0), &scan, None).unwrap().items, []);
     fixture.compactor(u64::MAX).compact_next_span(Instant::now());
     wait_for("the purged rows are gone", || fixture.usage().tables < 10_000);
-    let unflushed = fixture.family().written_rows().of_table(&scan.prefix()).unwrap();
+    let unflushed = fixture.family().written_rows.of_table(&scan.prefix()).unwrap();
     assert_eq!((unflushed.buckets.len(), unflushed.copies), (0, Some(Bytes::new())));
 }
 

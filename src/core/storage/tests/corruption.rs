@@ -381,9 +381,9 @@ fn io_error_is_damage_only_if_it_lasts_while_other_files_are_readable() {
     let database = open_database(&path, FormatLevel::LATEST, &tuning, &[], Arc::new(sync_wal), Arc::default()).unwrap();
     let message = format!("IO error: While pread offset 0 len 9: {}: {}", file.display(), rustix::io::Errno::IO);
     let is_damage_after = |time| {
-        database.bad_sectors().record(FAMILY, &message);
-        database.bad_sectors().poll(&database, Instant::now() + time);
-        database.bad_sectors().record(FAMILY, &message)
+        database.bad_sectors.record(FAMILY, &message);
+        database.bad_sectors.poll(&database, Instant::now() + time);
+        database.bad_sectors.record(FAMILY, &message)
     };
     let make_unreadable = |file: &Path| fs::remove_file(file).and_then(|()| std::os::unix::fs::symlink(file, file));
     assert!(!is_damage_after(CONFIRM_AFTER), "the error has passed");

@@ -323,7 +323,7 @@ fn flush_is_retried_however_many_have_failed() {
     let waiting = || database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
     let is_stalled = || {
         crate::sampling::sample_write_stall(database);
-        database.stats().io.write_limit() == Some(0)
+        database.stats.io.write_limit() == Some(0)
     };
     let mut retrier = FlushRetrier::default();
     let blockers = block_sst_files(temp_dir.path());
@@ -367,7 +367,7 @@ fn compaction_backlog_blocks_neither_a_flush_request_nor_the_shutdown() {
     block_sst_files(temp_dir.path());
     shard_handle.storage().commit(&single_put(0)).unwrap();
     crate::flusher::request_flush(&database, &family, false);
-    wait_for("a retry", || database.stats().io.is_retrying_flushes.load(Ordering::Relaxed));
+    wait_for("a retry", || database.stats.io.is_retrying_flushes.load(Ordering::Relaxed));
     shard_handle.storage().commit(&single_put(0)).unwrap();
 
     let flushing = std::thread::spawn(move || crate::flusher::flush(&database, &family, false));
@@ -417,7 +417,7 @@ fn idle_partition_is_flushed_when_it_pins_too_much_of_the_log() {
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     storage.commit(&batch(vec![put(1, &item_key("t", 1, b""), b"v")])).unwrap();
-    let budget = store.database.tuning().write_buffer_bytes();
+    let budget = store.database.tuning.write_buffer_bytes();
     let hot = batch(vec![put(0, &item_key("t", 0, b""), &vec![0; 1 << 20])]);
     for _ in 0..(budget >> 20) * 7 / 4 {
         storage.commit(&hot).unwrap();
