@@ -148,6 +148,16 @@ impl Fixture {
     }
 }
 
+/// Returns the options for a link to `SERVER` that gives up a handshake after `handshake_timeout`.
+pub(super) fn link_options(
+    address: SocketAddr,
+    purpose: ConnectionPurpose,
+    handshake_timeout: Duration,
+) -> LinkOptions {
+    let session = SessionOptions { handshake_timeout, ..SessionOptions::new(purpose) };
+    LinkOptions { address: address.into(), node: SERVER, session, seed: 1, gate: None, stats: Arc::default() }
+}
+
 /// Starts a server under a new CA.
 pub(super) fn serve<H: RequestHandler + Clone + Send + Sync + 'static>(handler: H) -> (Fixture, TestServer) {
     let fixture = Fixture::new();
@@ -203,10 +213,6 @@ impl ReplyHandler for ReplyRecorder {
     fn on_frame(&self, frame: Frame) {
         self.frames.lock().unwrap().push(frame);
     }
-
-    fn on_datagram(&self, datagram: Bytes) {
-        drop(datagram);
-    }
 }
 
 impl ReplyRecorder {
@@ -250,16 +256,9 @@ impl TestClient {
 
     /// Waits until `count` replies have arrived.
     pub(super) async fn wait_for_replies(&self, count: usize) {
-        wait_until(&format!("{count} replies"), || {
-            self.received.len() >= count || self.received.close_reason().is_some()
-        })
-        .await;
-        assert!(
-            self.received.len() >= count,
-            "{} of {count} replies; {:?}",
-            self.received.len(),
-            self.received.close_reason()
-        );
+        let received = &self.received;
+        wait_until(&format!("{count} replies"), || received.len() >= count || received.close_reason().is_some()).await;
+        assert!(received.len() >= count, "{} of {count} replies; {:?}", received.len(), received.close_reason());
     }
 
     /// Waits until the session has closed, and asserts that the reason contains `expected`.

@@ -12,9 +12,13 @@ use quorate_pki::Role;
 use quorate_protocol::types::DiskId;
 use quorate_protocol::wire::{Frame, Hello, Kind};
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use super::fixture::*;
+use crate::ConnectionPurpose::{Control, Data};
 use crate::*;
+
+const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A recorded `LinkOwner` callback.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,20 +84,16 @@ impl LinkOwner for RecordingOwner {
     }
 }
 
-fn link_options(address: SocketAddr, purpose: ConnectionPurpose) -> LinkOptions {
-    let options = SessionOptions { handshake_timeout: Duration::from_millis(500), ..SessionOptions::new(purpose) };
-    LinkOptions { address: address.into(), node: SERVER, session: options, seed: 1, gate: None, stats: Arc::default() }
+/// Starts a link, and returns it with its recording owner and its task.
+fn start_link(fixture: &Fixture, options: LinkOptions) -> (Link, RecordingOwner, JoinHandle<()>) {
+    let owner = RecordingOwner::new(fixture, options.session.purpose);
+    let (link, driver) = Link::new(options, owner.clone());
+    (link, owner, tokio::spawn(driver))
 }
 
-/// Returns a connected link, its recording owner and its task.
-async fn connected_link(
-    fixture: &Fixture,
-    address: SocketAddr,
-    purpose: ConnectionPurpose,
-) -> (Link, RecordingOwner, tokio::task::JoinHandle<()>) {
-    let owner = RecordingOwner::new(fixture, purpose);
-    let (link, driver) = Link::new(link_options(address, purpose), owner.clone());
-    let task = tokio::spawn(driver);
+/// Starts a data link and waits until it is up.
+async fn connected_link(fixture: &Fixture, address: SocketAddr) -> (Link, RecordingOwner, JoinHandle<()>) {
+    let (link, owner, task) = start_link(fixture, link_options(address, Data, SHORT_TIMEOUT));
     wait_until("the link", || link.is_up()).await;
     (link, owner, task)
 }
@@ -117,8 +117,7 @@ impl Process {
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let endpoint =
-                    bind(address, Some(fixture.server_config(ConnectionPurpose::Data)), Some(&secret)).unwrap();
+                let endpoint = bind(address, Some(fixture.server_config(Data)), Some(&secret)).unwrap();
                 bound.send(endpoint.local_addr().unwrap()).unwrap();
                 tokio::spawn(run_server(endpoint, hello));
                 killed.await.ok();
@@ -141,7 +140,7 @@ async fn run_server(endpoint: quinn::Endpoint, ours: Hello) {
     while let Some(incoming) = endpoint.accept().await {
         let (stats, ours) = (stats.clone(), ours.clone());
         tokio::spawn(async move {
-            let options = SessionOptions::new(ConnectionPurpose::Data);
+            let options = SessionOptions::new(Data);
             let session = accept(incoming, &ours, &allow_all, options, &stats).await.unwrap();
             session.serve(None, stats, echo).await;
         });
@@ -152,7 +151,7 @@ async fn run_server(endpoint: quinn::Endpoint, ours: Hello) {
 async fn link_detects_a_restarted_peer_immediately_and_reconnects() {
     let fixture = Arc::new(Fixture::new());
     let process = Process::start(&fixture, loopback());
-    let (link, owner, _) = connected_link(&fixture, process.address, ConnectionPurpose::Data).await;
+    let (link, owner, _) = connected_link(&fixture, process.address).await;
     link.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
     wait_until("a reply", || owner.events().len() == 2).await;
 
@@ -173,7 +172,7 @@ async fn link_detects_a_restarted_peer_immediately_and_reconnects() {
 async fn link_reconnects_on_inbound_session_from_node_with_new_disk() {
     let fixture = Arc::new(Fixture::new());
     let process = Process::start(&fixture, loopback());
-    let (link, owner, _) = connected_link(&fixture, process.address, ConnectionPurpose::Data).await;
+    let (link, owner, _) = connected_link(&fixture, process.address).await;
 
     let new = Hello { disk: DiskId::new(2), ..hello(Some(SERVER)) };
     let process = Process::start_with(&fixture, process.kill(), NodeSecret::new([8; 32]), new.clone());
@@ -199,12 +198,7 @@ async fn link_reconnects_on_inbound_session_from_node_with_new_disk() {
 async fn slow_attempt_is_repeated_on_an_inbound_session() {
     let fixture = Fixture::new();
     let unresponsive = UdpSocket::bind(loopback()).unwrap();
-    let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
-    let options = SessionOptions { handshake_timeout: DEADLINE * 2, ..SessionOptions::new(ConnectionPurpose::Data) };
-    let options =
-        LinkOptions { session: options, ..link_options(unresponsive.local_addr().unwrap(), ConnectionPurpose::Data) };
-    let (link, driver) = Link::new(options, owner.clone());
-    tokio::spawn(driver);
+    let (link, owner, _) = start_link(&fixture, link_options(unresponsive.local_addr().unwrap(), Data, DEADLINE * 2));
     wait_until("the first attempt", || owner.attempts() == 1).await;
     wait_until("another attempt", || {
         link.on_inbound_session(hello(Some(SERVER)).process_id());
@@ -218,12 +212,10 @@ async fn slow_attempt_is_repeated_on_an_inbound_session() {
 #[tokio::test]
 async fn inbound_sessions_do_not_abort_a_slow_handshake() {
     let fixture = Fixture::new();
-    let endpoint = bind(loopback(), Some(fixture.server_config(ConnectionPurpose::Data)), None).unwrap();
-    let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
-    let session = SessionOptions { handshake_timeout: DEADLINE * 2, ..SessionOptions::new(ConnectionPurpose::Data) };
-    let options = LinkOptions { session, ..link_options(endpoint.local_addr().unwrap(), ConnectionPurpose::Data) };
-    let (link, driver) = Link::new(options, owner.clone());
-    tokio::spawn(driver);
+    let endpoint = bind(loopback(), Some(fixture.server_config(Data)), None).unwrap();
+    let options = link_options(endpoint.local_addr().unwrap(), Data, DEADLINE * 2);
+    let session = options.session;
+    let (link, owner, _) = start_link(&fixture, options);
     let first = within("the first attempt", endpoint.accept()).await.unwrap();
     wait_until("two more attempts", || {
         link.on_inbound_session(hello(Some(SERVER)).process_id());
@@ -238,10 +230,7 @@ async fn inbound_sessions_do_not_abort_a_slow_handshake() {
 async fn disconnected_link_fails_sends_immediately_and_reports_the_reason() {
     let fixture = Fixture::new();
     let unresponsive = UdpSocket::bind(loopback()).unwrap();
-    let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
-    let (link, driver) =
-        Link::new(link_options(unresponsive.local_addr().unwrap(), ConnectionPurpose::Data), owner.clone());
-    tokio::spawn(driver);
+    let (link, owner, _) = start_link(&fixture, link_options(unresponsive.local_addr().unwrap(), Data, SHORT_TIMEOUT));
     assert_eq!(link.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])), Err(SendError::Closed));
     wait_until("an error", || link.status().last_error.is_some()).await;
     let status = link.status();
@@ -254,7 +243,7 @@ async fn disconnected_link_fails_sends_immediately_and_reports_the_reason() {
 async fn link_uses_a_new_address_only_after_its_session_ends() {
     let fixture = Fixture::new();
     let (old, new) = (fixture.serve(echo), fixture.serve(echo));
-    let (link, owner, _) = connected_link(&fixture, old.address, ConnectionPurpose::Data).await;
+    let (link, owner, _) = connected_link(&fixture, old.address).await;
     link.set_address(format!("localhost:{}", new.address.port()).parse().unwrap());
     link.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
     wait_until("a reply", || owner.events().len() >= 2).await;
@@ -267,7 +256,7 @@ async fn link_uses_a_new_address_only_after_its_session_ends() {
 #[tokio::test]
 async fn stopped_link_goes_down_and_stays_down() {
     let (fixture, server) = serve(echo);
-    let (link, owner, task) = connected_link(&fixture, server.address, ConnectionPurpose::Data).await;
+    let (link, owner, task) = connected_link(&fixture, server.address).await;
     link.stop();
     within("the end of the task", task).await.unwrap();
     assert_eq!(owner.events(), [LinkEvent::Up, LinkEvent::Down("the link was stopped".to_owned())]);
@@ -277,7 +266,7 @@ async fn stopped_link_goes_down_and_stays_down() {
 #[tokio::test]
 async fn dropping_the_driver_takes_the_link_down() {
     let (fixture, server) = serve(echo);
-    let (link, _, task) = connected_link(&fixture, server.address, ConnectionPurpose::Data).await;
+    let (link, _, task) = connected_link(&fixture, server.address).await;
     task.abort();
     wait_until("the end of the link", || !link.is_up()).await;
 }
@@ -292,12 +281,8 @@ async fn rejected_link_records_the_reason_and_retries() {
         *rejections += 1;
         if *rejections <= 3 { Err("not on the roster yet".to_owned()) } else { Ok(()) }
     };
-    let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), hello(Some(SERVER)), policy, echo);
-    let (link, driver) = Link::new(
-        link_options(server.address, ConnectionPurpose::Data),
-        RecordingOwner::new(&fixture, ConnectionPurpose::Data),
-    );
-    tokio::spawn(driver);
+    let server = fixture.serve_with(SessionOptions::new(Data), hello(Some(SERVER)), policy, echo);
+    let (link, ..) = start_link(&fixture, link_options(server.address, Data, SHORT_TIMEOUT));
     wait_until("an error", || link.status().last_error.is_some()).await;
     let error = link.status().last_error.unwrap();
     assert!(error.contains("not on the roster yet"), "{error}");
@@ -326,13 +311,9 @@ impl RequestHandler for DatagramEcho {
 #[tokio::test]
 async fn datagrams_travel_both_ways_on_control_links() {
     let fixture = Fixture::new();
-    let server = fixture.serve_with(
-        SessionOptions::new(ConnectionPurpose::Control),
-        hello(Some(SERVER)),
-        allow_all,
-        DatagramEcho,
-    );
-    let (link, owner, _) = connected_link(&fixture, server.address, ConnectionPurpose::Control).await;
+    let server = fixture.serve_with(SessionOptions::new(Control), hello(Some(SERVER)), allow_all, DatagramEcho);
+    let (link, owner, _) = start_link(&fixture, link_options(server.address, Control, SHORT_TIMEOUT));
+    wait_until("the link", || link.is_up()).await;
     let ping = Bytes::from(vec![0x11; session::DATAGRAM_BYTES_MAX]);
     // Datagrams can be lost, so resend until one is echoed.
     wait_until("a datagram", || {
@@ -342,7 +323,7 @@ async fn datagrams_travel_both_ways_on_control_links() {
     .await;
 }
 
-/// A link owner that is not `Send`, like a shard.
+/// A link owner that is not `Send`.
 struct LocalOwner {
     connect_options: ConnectOptions,
     events: Rc<RefCell<Vec<LinkEvent>>>,
@@ -366,10 +347,10 @@ impl LinkOwner for LocalOwner {
 #[tokio::test]
 async fn link_owner_does_not_need_to_be_send() {
     let (fixture, server) = serve(echo);
-    let connect_options = RecordingOwner::new(&fixture, ConnectionPurpose::Data).connect_options;
+    let connect_options = RecordingOwner::new(&fixture, Data).connect_options;
     let events = Rc::new(RefCell::new(Vec::new()));
     let owner = LocalOwner { connect_options, events: events.clone() };
-    let (link, driver) = Link::new(link_options(server.address, ConnectionPurpose::Data), owner);
+    let (link, driver) = Link::new(link_options(server.address, Data, SHORT_TIMEOUT), owner);
     let local = tokio::task::LocalSet::new();
     local.spawn_local(driver);
     local

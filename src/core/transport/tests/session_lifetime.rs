@@ -132,15 +132,7 @@ async fn link_renews_its_session_without_losing_replies() {
         events: Arc::default(),
     };
     let events = owner.events.clone();
-    let options = LinkOptions {
-        address: address.into(),
-        node: SERVER,
-        session: SessionOptions::new(ConnectionPurpose::Data),
-        seed: 1,
-        gate: None,
-        stats: Arc::default(),
-    };
-    let (link, driver) = Link::new(options, owner);
+    let (link, driver) = Link::new(link_options(address, ConnectionPurpose::Data, DEADLINE), owner);
     tokio::spawn(driver);
     wait_until("the link is up", || link.is_up()).await;
     // Reload well before the old certificate expires. The link renews its session within 5 s, so it has left the old
