@@ -24,6 +24,7 @@
 //! | [`value`] | Attribute values, exact numbers, and their JSON and stored forms |
 //! | [`key`] | The mapping of primary keys to addresses |
 //! | [`envelope`] | The stored form of an item |
+//! | `store` | [`Store`], and the reads and writes of single registers |
 //! | `capacity` | Consumed capacity, by AWS's formulas |
 
 mod capacity;
@@ -39,6 +40,7 @@ pub mod queries;
 mod receipts;
 mod session;
 mod stats;
+mod store;
 pub mod streams;
 pub mod sweeper;
 pub mod tables;
@@ -52,6 +54,7 @@ pub use injected_bug::InjectedBug;
 pub use items::REQUEST_TIMEOUT;
 pub use operations::{Call, DecodedRequest, Operation};
 pub use receipts::{Invocation, Receipts};
-pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, StorageQuotas, Store};
+pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, StorageQuotas};
 pub use stats::{Counter, Stats};
+pub use store::Store;
 pub use transactions::{CancellationReason, CommittedTransactions};

@@ -1,10 +1,8 @@
-//! The state in which a request runs: the node's [`Database`], a [`Store`] and a [`Requester`].
+//! The state in which a request runs: the node's [`Database`], a [`Store`](crate::Store) and a [`Requester`].
 
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
 
-use quorate_model::item_store::ScanStore;
-use quorate_model::registers::SpawningStore;
 use quorate_protocol::access::{AccessLevel, Overhead};
 
 use crate::indexes::Removals;
@@ -14,11 +12,6 @@ use crate::streams::{Batchers, NoticedEvents, StreamLimits, StreamSizes};
 use crate::tables::{LeaseCache, TableName};
 use crate::transactions::Transactions;
 use crate::{Error, ErrorKind, InjectedBug, Stats};
-
-/// The access to a cluster that the operations need.
-pub trait Store: SpawningStore + ScanStore {}
-
-impl<S: SpawningStore + ScanStore> Store for S {}
 
 /// The authenticated sender of a request.
 pub trait Requester: Send + Sync {

@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_model::registers::{self, Snapshot};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Expiry, Hlc, backoff};
 use quorate_protocol::wire::GetReply;
@@ -26,7 +25,7 @@ use super::{Entry, IndexDefinition};
 use crate::envelope::{Content, Intent, Pending};
 use crate::items::StoredItem;
 use crate::tables::LeasedTable;
-use crate::{Error, InjectedBug, REQUEST_TIMEOUT, Store};
+use crate::{Error, InjectedBug, REQUEST_TIMEOUT, Store, store};
 
 /// The age from which an entry's writer is fenced. Its request has ended by then. A wrong clock only causes a conflict.
 const FENCE_AGE: Duration = REQUEST_TIMEOUT;
@@ -137,24 +136,13 @@ fn spawn_removal<S: Store>(table: &LeasedTable<S>, entry: Address, change: Chang
     let store = table.for_node().store;
     table.node_store.spawn(async move {
         for failures in 0..DELETE_TRIES {
-            if write(&store, &slot.entry, Condition::None, change.clone()).await.is_ok() {
+            if store::write(&store, &slot.entry, Condition::None, change.clone()).await.is_ok() {
                 break;
             }
             store.sleep(backoff(RETRY_DELAY_MIN, failures, RETRY_DELAY_MAX)).await;
         }
         drop(slot);
     });
-}
-
-/// Changes an entry or an item. Returns whether the condition held.
-pub(super) async fn write<S: Store>(
-    store: &S,
-    address: &Address,
-    condition: Condition,
-    change: Change,
-) -> Result<bool, Error> {
-    let decision = registers::write(store, address.clone(), condition, change).await;
-    Ok(decision.map_err(|error| Error::from_write::<S>(&error))?.current.is_none())
 }
 
 /// Removes an entry in the background if `item`, which was read after it, does not need it.
@@ -223,7 +211,7 @@ async fn fence_and_delete<S: Store>(
 ) -> Result<EntryCheck, Error> {
     let store = &table.store;
     for _ in 0..FENCES_MAX {
-        let stored = Snapshot::read(store, &entry.item).await.map_err(|error| Error::from_store::<S>(&error))?;
+        let stored = store::read(store, &entry.item).await?;
         let item = match table.decode(&entry.item, &stored) {
             Ok(item) => item,
             Err(error) => {
@@ -243,8 +231,8 @@ async fn fence_and_delete<S: Store>(
         };
         let change = removal(table, index, &entry.item, &item.envelope.content);
         let fence = stored.value.map_or(Change::Delete, Change::put);
-        if is_dead || write(store, &entry.item, Condition::Revision(stored.revision), fence).await? {
-            write(store, &entry.address, Condition::None, change).await?;
+        if is_dead || store::write(store, &entry.item, Condition::Revision(stored.revision), fence).await? {
+            store::write(store, &entry.address, Condition::None, change).await?;
             return Ok(EntryCheck::Deleted);
         }
     }

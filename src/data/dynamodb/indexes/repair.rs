@@ -4,16 +4,14 @@
 //! error. Its address has the digest of the item's key, so a listing of the table's keys finds the item.
 
 use bytes::Bytes;
-use quorate_model::registers::Snapshot;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::ItemKey;
-use quorate_protocol::types::{Address, Consistency};
-use quorate_protocol::wire::{GetRequest, ScanRequest};
+use quorate_protocol::types::Address;
+use quorate_protocol::wire::ScanRequest;
 
-use super::removal::write;
 use super::{Entry, EntryCheck, IndexDefinition};
 use crate::tables::{LeasedTable, catalog};
-use crate::{Error, Store};
+use crate::{Error, Store, store};
 
 /// Maximum number of background repairs of a node. Each lists the keys of a whole table.
 const REPAIR_TASKS_MAX: usize = 2;
@@ -42,20 +40,18 @@ pub(super) async fn repair<S: Store>(
     entry: &Address,
 ) -> Result<EntryCheck, Error> {
     let store = &table.store;
-    let failed = |error: S::Error| Error::from_store::<S>(&error);
-    let reply = store.get(GetRequest { address: entry.clone(), consistency: Consistency::strict(0) }).await;
-    let reply = reply.map_err(failed)?;
+    let reply = store::get(store, entry.clone()).await?;
     // Another node may have repaired or deleted the entry.
     if reply.versions.is_empty() || Entry::decode(table.definition(), index, entry.clone(), &reply).is_ok() {
         return Ok(EntryCheck::Undecided);
     }
     let unchanged = Condition::Revision(catalog::revision_of(&reply)?);
     let Some(item) = find_item(table, entry).await? else {
-        let is_deleted = write(store, entry, unchanged, Change::Delete).await?;
+        let is_deleted = store::write(store, entry, unchanged, Change::Delete).await?;
         return Ok(if is_deleted { EntryCheck::Deleted } else { EntryCheck::Undecided });
     };
-    let basis = Snapshot::read(store, &item).await.map_err(failed)?.revision;
-    if write(store, entry, unchanged, Change::put(Entry::encode(basis, &item))).await? {
+    let basis = store::read(store, &item).await?.revision;
+    if store::write(store, entry, unchanged, Change::put(Entry::encode(basis, &item))).await? {
         table.database.stats.index_entries_repaired.add(1);
     }
     Ok(EntryCheck::Undecided)

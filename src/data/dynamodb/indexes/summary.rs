@@ -9,14 +9,13 @@ use quorate_model::item_store::read_page;
 use quorate_model::registers::Snapshot;
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Consistency};
-use quorate_protocol::wire::{GetRequest, RangeRequest};
+use quorate_protocol::wire::RangeRequest;
 
-use super::removal::write;
 use super::{Entry, IndexDefinition, IndexProjection};
 use crate::envelope::{Content, Envelope};
 use crate::tables::{LeasedTable, catalog};
 use crate::value::Item;
-use crate::{Error, Store};
+use crate::{Error, Store, store};
 
 /// The size from which an item gets summaries. Their writes then add little to its own.
 const ITEM_BYTES_MIN: usize = 64 * 1024;
@@ -103,10 +102,9 @@ fn store_later<S: Store>(
 
 /// Replaces the value of an entry, unless it has been deleted or retired.
 async fn replace_entry<S: Store>(store: &S, entry: Address, value: Bytes) -> Result<(), Error> {
-    let reply = store.get(GetRequest { address: entry.clone(), consistency: Consistency::strict(0) }).await;
-    let reply = reply.map_err(|error| Error::from_store::<S>(&error))?;
+    let reply = store::get(store, entry.clone()).await?;
     if reply.versions.iter().any(|version| version.lifetime.expires_at.time().is_none()) {
-        write(store, &entry, Condition::Revision(catalog::revision_of(&reply)?), Change::put(value)).await?;
+        store::write(store, &entry, Condition::Revision(catalog::revision_of(&reply)?), Change::put(value)).await?;
     }
     Ok(())
 }

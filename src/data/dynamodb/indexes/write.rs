@@ -6,8 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_model::registers::{self, WriteError};
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, Consistency};
-use quorate_protocol::wire::GetRequest;
+use quorate_protocol::types::Address;
 
 use super::removal::remove_later;
 use super::{Entry, IndexDefinition};
@@ -15,7 +14,7 @@ use crate::envelope::{Content, EntryName};
 use crate::items::StoredItem;
 use crate::tables::{LeasedTable, TableDefinition};
 use crate::value::{Image, Item};
-use crate::{Error, ErrorKind, InjectedBug, Store};
+use crate::{Error, ErrorKind, InjectedBug, Store, store};
 
 /// Maximum number of concurrent writes of the entries of one item. A transaction writes 100 items at a time.
 const WRITES_MAX: usize = 8;
@@ -115,8 +114,7 @@ pub(crate) async fn restore_entries<S: Store>(
     let mut restored = 0;
     for index in &definition.indexes {
         let Some(entry) = content.entry_address(index, address) else { continue };
-        let request = GetRequest { address: entry.clone(), consistency: Consistency::strict(0) };
-        let reply = table.store.get(request).await.map_err(|error| Error::from_store::<S>(&error))?;
+        let reply = store::get(&table.store, entry.clone()).await?;
         if Entry::decode(definition, index, entry.clone(), &reply).is_ok() {
             continue;
         }

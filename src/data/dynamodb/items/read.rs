@@ -16,7 +16,7 @@ use crate::expression::{Names, Parameters, Projection, check_key_paths};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableDefinition, TableName};
 use crate::value::{Image, Item, UniqueMap, Value};
-use crate::{Error, ResponseQuota, Session, Store};
+use crate::{Error, ResponseQuota, Session, Store, store};
 
 /// Maximum number of keys in a batch, as at AWS.
 const KEYS_MAX: usize = 100;
@@ -59,7 +59,7 @@ impl Request for GetItem {
         let table = session.table(&self.table_name).await?;
         let address = address_of(table.definition(), &self.key.0)?;
         check_key_paths(table.definition(), projection.as_ref(), None)?;
-        let stored = session.read_stored(&address).await?;
+        let stored = store::read(&session.store, &address).await?;
         let mut read = LeasedReads::new(table);
         let item = read.decode(&address, &stored).await?;
         read.confirm().await?;
@@ -98,12 +98,6 @@ fn project(projection: Option<&Projection>, item: Image) -> Image {
 
 fn address_of(table: &TableDefinition, key: &Item) -> Result<Address, Error> {
     Ok(table.key_schema.encode_key(key)?.address(table.storage()))
-}
-
-impl<S: Store> Session<'_, S> {
-    async fn read_stored(&self, address: &Address) -> Result<Snapshot, Error> {
-        Snapshot::read(&self.store, address).await.map_err(|error| Error::from_store::<S>(&error))
-    }
 }
 
 /// The reads of one request under the lease of one table.
@@ -297,7 +291,7 @@ impl Request for BatchGetItem {
             quota: session.requester.response_quota(),
         };
         let mut reads =
-            stream::iter(0..keys.len()).map(|index| session.read_stored(&keys[index].1)).buffered(READS_MAX);
+            stream::iter(0..keys.len()).map(|index| store::read(&session.store, &keys[index].1)).buffered(READS_MAX);
         for (position, address) in &keys {
             let stored = reads.next().await.expect("each key has a read")?;
             let item = leased[*position].decode(address, &stored).await?;

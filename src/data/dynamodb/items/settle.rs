@@ -14,7 +14,7 @@ use crate::envelope::{Attempt, Cause, Content, Envelope, Event, Intent, Pending}
 use crate::streams::StreamStatus;
 use crate::tables::LeasedTable;
 use crate::transactions::{self, AttemptState};
-use crate::{Error, ErrorKind, InjectedBug, Receipts, Store, indexes, receipts, streams};
+use crate::{Error, ErrorKind, InjectedBug, Receipts, Store, indexes, receipts, store, streams};
 
 /// Maximum number of times that one call finds the item changed by another writer.
 const ROUNDS_MAX: usize = 32;
@@ -62,8 +62,7 @@ fn too_many_changes() -> Error {
 impl<S: Store> LeasedTable<S> {
     /// Reads and decodes an item.
     pub(crate) async fn get(&self, address: &Address) -> Result<StoredItem, Error> {
-        let stored = Snapshot::read(&self.store, address).await.map_err(|error| Error::from_store::<S>(&error))?;
-        self.decode(address, &stored)
+        self.decode(address, &store::read(&self.store, address).await?)
     }
 
     /// Decodes the item at `address`. The error names the item's key, which the caller of a scan cannot know.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::StreamDefinition;
 use super::slot::{Slot, SlotEntry};
 use crate::tables::{TableName, definition};
-use crate::{Error, ErrorKind, Store, sweeper};
+use crate::{Error, ErrorKind, Store, store, sweeper};
 
 /// The number of slots that a search for an event reads at a time.
 pub(super) const SEARCH_SLOTS: u16 = 500;
@@ -41,7 +41,7 @@ pub(super) async fn read_state<T: DeserializeOwned + Default, S: Store>(
     store: &S,
     address: &Address,
 ) -> Result<(T, Snapshot), Error> {
-    let stored = Snapshot::read(store, address).await.map_err(|error| Error::from_store::<S>(&error))?;
+    let stored = store::read(store, address).await?;
     let state = stored.value.as_deref().map(definition::decode).transpose().map_err(|error| {
         Error::new(error.kind, "cannot decode the state of a stream: it is corrupt, or was written by a newer release")
     })?;

@@ -22,7 +22,7 @@ use super::slot::Slot;
 use super::{StreamDefinition, StreamStatus};
 use crate::tables::catalog::{self, CatalogEntry};
 use crate::tables::{LEASE_WAIT, LeasedTable, TableDefinition, TableId, TableName, definition};
-use crate::{Database, Error, ErrorKind, InjectedBug, Store};
+use crate::{Database, Error, ErrorKind, InjectedBug, Store, store};
 
 /// The number of marks within the retention, which is one every 15 minutes.
 const MARKS_PER_RETENTION: u32 = 96;
@@ -68,7 +68,7 @@ fn marks_address(stream: &StreamDefinition) -> Address {
 
 /// Reads the marks of a stream. Corrupt ones are reported and count as none, which only delays the trimming.
 async fn read_marks<S: Store>(store: &S, address: &Address) -> Result<(Vec<Mark>, Snapshot), Error> {
-    let stored = Snapshot::read(store, address).await.map_err(|error| Error::from_store::<S>(&error))?;
+    let stored = store::read(store, address).await?;
     let marks = stored.value.as_deref().map_or(Ok(Vec::new()), definition::decode);
     Ok((marks.inspect_err(|error| store.report_undecodable(address, error)).unwrap_or_default(), stored))
 }

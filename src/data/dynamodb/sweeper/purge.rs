@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_model::registers;
 use quorate_protocol::access::Overhead;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Instant};
@@ -21,7 +20,7 @@ use super::state;
 use super::worker::Context;
 use crate::tables::catalog::{self, CatalogEntry};
 use crate::tables::{TableId, TableName};
-use crate::{Error, Store};
+use crate::{Error, Store, store};
 
 /// The time from a drop to its first pass. It exceeds the time limit of a request, so that a read that began before the
 /// drop does not find the table half empty.
@@ -91,7 +90,5 @@ impl Purge {
 
 /// Deletes an item unless it has changed since it was read. The next pass finds an item that has.
 async fn delete<S: Store>(store: &S, (address, item): (Address, GetReply)) -> Result<bool, Error> {
-    let condition = Condition::Revision(catalog::revision_of(&item)?);
-    let decision = registers::write(store, address, condition, Change::Delete).await;
-    Ok(decision.map_err(|error| Error::from_write::<S>(&error))?.outcome.is_applied())
+    store::write(store, &address, Condition::Revision(catalog::revision_of(&item)?), Change::Delete).await
 }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::registers::{self, Snapshot};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, Instant, WallTime};
 use serde::{Deserialize, Serialize};
@@ -17,7 +16,7 @@ use super::backfill::{BackfillPass, unfilled_indexes};
 use super::check::{CheckPass, CheckResult};
 use super::sweep::SweepPass;
 use crate::tables::{LeasedTable, TableDefinition, TableId, TableName};
-use crate::{Error, ErrorKind, Store};
+use crate::{Error, ErrorKind, Store, store};
 
 /// The first byte of a stored state. The rest is postcard, so the order of all fields in it is part of the format.
 const FORMAT: u8 = 1;
@@ -96,25 +95,15 @@ pub(crate) fn state_address(name: &TableName, id: &TableId) -> Address {
     Address::new(DYNAMODB_CATALOG_TABLE.into(), key, sort).expect("a table name is a valid key")
 }
 
-async fn get<S: Store>(store: &S, address: &Address) -> Result<Snapshot, Error> {
-    Snapshot::read(store, address).await.map_err(|error| Error::from_store::<S>(&error))
-}
-
 /// Reads a state. One that cannot be decoded is reported and counts as empty, so the next save replaces it.
 async fn read<S: Store>(store: &S, address: &Address) -> Result<(SavedState, Revision), Error> {
-    let stored = get(store, address).await?;
+    let stored = store::read(store, address).await?;
     let state = stored.value.map_or_else(|| Some(SavedState::default()), |value| SavedState::decode(&value));
     if state.is_none() {
         let error = Error::new(ErrorKind::InternalServerError, "cannot decode the saved state of the sweeper");
         store.report_undecodable(address, &error);
     }
     Ok((state.unwrap_or_default(), stored.revision))
-}
-
-/// Returns whether the item still had the revision `basis`, and was changed.
-async fn write<S: Store>(store: &S, address: &Address, basis: Revision, change: Change) -> Result<bool, Error> {
-    let decision = registers::write(store, address.clone(), Condition::Revision(basis), change).await;
-    Ok(decision.map_err(|error| Error::from_write::<S>(&error))?.outcome.is_applied())
 }
 
 fn too_many_changes() -> Error {
@@ -134,15 +123,16 @@ pub async fn read_status<S: Store>(store: &S, table: &TableDefinition) -> Result
 
 /// Returns the revision of a table's state, if it has been saved. That of an absent item changes without any write.
 pub(super) async fn revision<S: Store>(store: &S, table: &TableDefinition) -> Result<Option<Revision>, Error> {
-    let stored = get(store, &state_address(&table.name, &table.id)).await?;
+    let stored = store::read(store, &state_address(&table.name, &table.id)).await?;
     Ok(stored.value.is_some().then_some(stored.revision))
 }
 
 /// Deletes the state of a table that was dropped so long ago that no sweeper saves it any more.
 pub(super) async fn delete<S: Store>(store: &S, name: &TableName, id: &TableId) -> Result<(), Error> {
     let address = state_address(name, id);
-    let stored = get(store, &address).await?;
-    let is_gone = stored.value.is_none() || write(store, &address, stored.revision, Change::Delete).await?;
+    let stored = store::read(store, &address).await?;
+    let is_gone = stored.value.is_none()
+        || store::write(store, &address, Condition::Revision(stored.revision), Change::Delete).await?;
     is_gone.then_some(()).ok_or_else(too_many_changes)
 }
 
@@ -181,7 +171,7 @@ impl StateAccess {
             edit(&mut state);
             // The state of a deleted table must not be written after its purge.
             table.renew(0).await?;
-            if write(&table.store, &address, basis, Change::put(state.encode())).await? {
+            if store::write(&table.store, &address, Condition::Revision(basis), Change::put(state.encode())).await? {
                 self.synced_at = Some(table.store.instant());
                 return Ok(());
             }

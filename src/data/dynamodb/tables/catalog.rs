@@ -13,18 +13,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_model::registers;
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::replica::ItemKey;
-use quorate_protocol::types::{Address, Consistency, DYNAMODB_CATALOG_TABLE, PartitionId};
-use quorate_protocol::wire::{GetReply, GetRequest, ScanRequest};
+use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, PartitionId};
+use quorate_protocol::wire::{GetReply, ScanRequest};
 use serde::{Deserialize, Serialize};
 
 use super::definition::{decode, encode};
 use super::lease::LEASE_WAIT;
 use super::{TableDefinition, TableId, TableName, TableStatus};
 use crate::streams::OrphanedStream;
-use crate::{Error, ErrorKind, InjectedBug, Requester, ResponseQuota, Session, Store};
+use crate::{Error, ErrorKind, InjectedBug, Requester, ResponseQuota, Session, Store, store};
 
 /// Maximum number of tables. It is the highest quota that AWS grants, and bounds the work of `ListTables`. Each of
 /// several concurrent creations can exceed it by one.
@@ -96,28 +95,21 @@ pub(crate) fn revision_of(reply: &GetReply) -> Result<Revision, Error> {
     reply.revision().ok_or_else(|| Error::new(ErrorKind::InternalServerError, message))
 }
 
-async fn get<S: Store>(store: &S, name: &TableName) -> Result<GetReply, Error> {
-    let request = GetRequest { address: catalog_address(name), consistency: Consistency::strict(0) };
-    store.get(request).await.map_err(|error| Error::from_store::<S>(&error))
-}
-
 /// Reads the entry of `name`.
 pub(crate) async fn read<S: Store>(store: &S, name: &TableName) -> Result<CatalogEntry, Error> {
-    CatalogEntry::from_reply(name, &get(store, name).await?)
+    CatalogEntry::from_reply(name, &store::get(store, catalog_address(name)).await?)
 }
 
 /// Reads the entry of `name` for a listing, in which an entry that cannot be decoded is reported and counts as empty.
 pub(crate) async fn read_listed<S: Store>(store: &S, name: &TableName) -> Result<CatalogEntry, Error> {
-    let entry = CatalogEntry::from_reply(name, &get(store, name).await?);
+    let entry = CatalogEntry::from_reply(name, &store::get(store, catalog_address(name)).await?);
     Ok(entry.inspect_err(|error| store.report_undecodable(&catalog_address(name), error)).unwrap_or_default())
 }
 
 /// Replaces the item that `basis` read, and returns whether it was still current.
 async fn replace<S: Store>(store: &S, name: &TableName, basis: &GetReply, new: &CatalogEntry) -> Result<bool, Error> {
     let change = if *new == CatalogEntry::default() { Change::Delete } else { Change::put(new.encode()) };
-    let decision =
-        registers::write(store, catalog_address(name), Condition::Revision(revision_of(basis)?), change).await;
-    Ok(decision.map_err(|error| Error::from_write::<S>(&error))?.outcome.is_applied())
+    store::write(store, &catalog_address(name), Condition::Revision(revision_of(basis)?), change).await
 }
 
 fn too_many_changes(name: &TableName) -> Error {
@@ -135,7 +127,7 @@ pub(crate) type Edit<'a> = &'a mut (dyn FnMut(&mut CatalogEntry) -> Result<(), E
 /// Changes the entry of `name` without waiting for leases.
 pub(crate) async fn update<S: Store>(store: &S, name: &TableName, edit: Edit<'_>) -> Result<(), Error> {
     for _ in 0..WRITES_MAX {
-        let basis = get(store, name).await?;
+        let basis = store::get(store, catalog_address(name)).await?;
         let old = CatalogEntry::from_reply(name, &basis)?;
         let mut new = old.clone();
         edit(&mut new)?;
@@ -274,7 +266,7 @@ pub(super) async fn create<S: Store>(
 ) -> Result<TableDefinition, Error> {
     let name = table.name.clone();
     for _ in 0..WRITES_MAX {
-        let basis = get(store, &name).await?;
+        let basis = store::get(store, catalog_address(&name)).await?;
         let mut entry = CatalogEntry::from_reply(&name, &basis)?;
         if entry.table.is_some() {
             return Err(Error::new(ErrorKind::ResourceInUse, format!("Table already exists: {name}")));

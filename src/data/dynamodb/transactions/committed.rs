@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_model::registers::Snapshot;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Address, DYNAMODB_TRANSACTIONS_TABLE, PartitionId};
 use quorate_protocol::wire::ScanRequest;
 
 use super::record::{COMMITTED_BYTES_MIN, Phase, TransactionRecord};
 use crate::envelope::{Envelope, Intent, Pending};
-use crate::{Error, Receipts, Store};
+use crate::tables::catalog;
+use crate::{Error, Receipts, Store, store};
 
 /// The number of keys in one page of a listing.
 const PAGE_KEYS: u16 = 1_024;
@@ -35,9 +35,7 @@ impl CommittedTransactions {
     /// # Errors
     /// Fails if a record cannot be read or decoded, and names it.
     pub async fn read<S: Store>(store: &S) -> Result<Self, Error> {
-        let order = store.scan_order().map_err(|error| Error::from_store::<S>(&error))?;
-        let partitions = (0..=u16::MAX).take(order.partitions as usize).map(PartitionId::new);
-        let listings = stream::iter(partitions).map(|partition| read_partition(store, partition));
+        let listings = stream::iter(catalog::partitions(store)?).map(|partition| read_partition(store, partition));
         let records: Vec<_> = listings.buffered(LISTINGS_MAX).try_concat().await?;
         let mut this = Self::default();
         for TransactionRecord { attempt, phase, .. } in records {
@@ -84,7 +82,7 @@ async fn read_partition<S: Store>(store: &S, partition: PartitionId) -> Result<V
         let large =
             page.items.iter().filter(|item| item.live && !(1..COMMITTED_BYTES_MIN).contains(&(item.bytes as usize)));
         for (_, address) in large.filter_map(|item| ItemKey::parse(&item.key)) {
-            let stored = Snapshot::read(store, &address).await.map_err(|error| Error::from_store::<S>(&error));
+            let stored = store::read(store, &address).await;
             let record = stored
                 .and_then(|stored| stored.value.map(|value| TransactionRecord::decode(&address, &value)).transpose());
             records.extend(record.map_err(|error| Error::new(error.kind, format!("{address:?}: {}", error.message)))?);

@@ -21,7 +21,7 @@ use super::{ActionPermit, CONCURRENCY_MAX};
 use crate::envelope::Attempt;
 use crate::items::Purpose;
 use crate::tables::LeasedTable;
-use crate::{Database, Error, ErrorKind, InjectedBug, Session, Store};
+use crate::{Database, Error, ErrorKind, InjectedBug, Session, Store, store};
 
 /// The time limit of one request to the store. Two fit into that of a transaction.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -325,8 +325,7 @@ pub(super) async fn finish<S: Store>(
 /// Ends a committed record whose intents are installed, and returns whether it did. If not, the recovery will.
 async fn mark_done<S: Store>(store: &S, record: &TransactionRecord, revision: Revision) -> bool {
     let change = record.change_to(&Phase::Done);
-    let decision = registers::write(store, record.address(), Condition::Revision(revision), change).await;
-    decision.is_ok_and(|decision| decision.outcome.is_applied())
+    store::write(store, &record.address(), Condition::Revision(revision), change).await.unwrap_or(false)
 }
 
 /// Installs or removes the intents of `attempt`. The failure of one does not stop the others.
@@ -361,7 +360,7 @@ impl<S: Store> Target<S> {
         let Self { table, address, intent } = self;
         let stored = match intent.take() {
             Some(stored) => stored,
-            None => Snapshot::read(&table.store, address).await.map_err(|error| Error::from_store::<S>(&error))?,
+            None => store::read(&table.store, address).await?,
         };
         // No reader can see an intent in an envelope that cannot be decoded, and only a delete can replace that.
         let Ok(item) = table.decode(address, &stored) else { return Ok(()) };

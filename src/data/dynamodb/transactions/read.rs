@@ -25,7 +25,7 @@ use crate::expression::{Names, Parameters, Projection};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableName};
 use crate::value::{Image, UniqueMap, Value};
-use crate::{Error, InjectedBug, Session, Store};
+use crate::{Error, InjectedBug, Session, Store, store};
 
 /// The number of rounds that a request always gets. The intent of a committed transaction needs that many.
 const ROUNDS_MIN: usize = 3;
@@ -115,7 +115,7 @@ async fn observe<S: Store>(
     item: &ActionItem,
     previous: Option<&Observation>,
 ) -> Result<Observation, Error> {
-    let stored = Snapshot::read(&table.store, &item.address).await.map_err(|error| Error::from_store::<S>(&error))?;
+    let stored = store::read(&table.store, &item.address).await?;
     if let Some(previous) = previous.filter(|previous| previous.stored.revision == stored.revision) {
         return Ok(previous.clone());
     }

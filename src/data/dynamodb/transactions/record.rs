@@ -12,7 +12,6 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::registers::{self, Snapshot};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{self, Address, DYNAMODB_TRANSACTIONS_TABLE, Expiry, Instant};
 
@@ -20,7 +19,7 @@ use super::ACTIONS_MAX;
 use crate::envelope::Attempt;
 use crate::tables::{LeasedTable, TableName};
 use crate::value::stored::{Reader, write_integer, write_with_length};
-use crate::{Database, Error, ErrorKind, Store};
+use crate::{Database, Error, ErrorKind, Store, store};
 
 const FORMAT: u8 = 1;
 /// The time after which a pending attempt is aborted. It bounds the time for which a crashed node blocks an item.
@@ -149,8 +148,7 @@ fn record_address(key: &Bytes) -> Option<Address> {
 /// Returns whether there is a record with this key.
 pub(super) async fn exists<S: Store>(store: &S, key: &Bytes) -> Result<bool, Error> {
     let Some(address) = record_address(key) else { return Ok(false) };
-    let stored = Snapshot::read(store, &address).await.map_err(|error| Error::from_store::<S>(&error))?;
-    Ok(stored.value.is_some())
+    Ok(store::read(store, &address).await?.value.is_some())
 }
 
 /// The times at which this node first saw attempts pending.
@@ -187,14 +185,13 @@ pub(super) async fn abort_if_overdue<S: Store>(
 
 /// Deletes a record that was pending at `revision`, and returns whether that is known to have applied.
 pub(super) async fn abort<S: Store>(store: &S, record: &TransactionRecord, revision: Revision) -> bool {
-    let decision = registers::write(store, record.address(), Condition::Revision(revision), Change::Delete).await;
-    decision.is_ok_and(|decision| decision.outcome.is_applied())
+    store::write(store, &record.address(), Condition::Revision(revision), Change::Delete).await.unwrap_or(false)
 }
 
 /// Returns a state that `attempt` had at some time during this call.
 pub(crate) async fn read_state<S: Store>(table: &LeasedTable<S>, attempt: &Attempt) -> Result<AttemptState, Error> {
     let Some(address) = record_address(&attempt.record) else { return Ok(AttemptState::Ended) };
-    let stored = Snapshot::read(&table.store, &address).await.map_err(|error| Error::from_store::<S>(&error))?;
+    let stored = store::read(&table.store, &address).await?;
     let record = stored.value.map(|value| TransactionRecord::decode(&address, &value)).transpose()?;
     let Some(record) = record.filter(|record| record.attempt == *attempt) else { return Ok(AttemptState::Ended) };
     Ok(match record.phase {

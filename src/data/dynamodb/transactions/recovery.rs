@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::registers::Snapshot;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Address, DYNAMODB_TRANSACTIONS_TABLE, Hlc, Instant, PartitionId};
 use quorate_protocol::wire::ScanRequest;
 
 use super::driver::{STEP_TIMEOUT, finish};
 use super::record::{COMMITTED_BYTES_MIN, PENDING_TTL, TransactionRecord};
-use crate::{Database, Error, Store};
+use crate::{Database, Error, Store, store};
 
 /// The least time between the end of a pass and the start of the next.
 const PASS_INTERVAL: Duration = Duration::from_secs(3);
@@ -104,7 +103,7 @@ impl Recovery {
 
 /// Finishes the transaction whose record is at `address` if it has committed some time ago. Returns whether it did.
 async fn recover<S: Store>(database: &Arc<Database>, store: &S, address: &Address) -> Result<bool, Error> {
-    let stored = Snapshot::read(store, address).await.map_err(|error| Error::from_store::<S>(&error))?;
+    let stored = store::read(store, address).await?;
     let Some(value) = &stored.value else { return Ok(false) };
     // The node of a recent commit is probably still at work. A time far in the future does not count as recent.
     let written = Hlc::from_bits(stored.revision.as_u64()).wall_time();
