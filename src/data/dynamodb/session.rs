@@ -1,17 +1,18 @@
 //! The state in which a request runs: the node's [`Database`], a [`Store`](crate::Store) and a [`Requester`].
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use quorate_protocol::access::{AccessLevel, Overhead};
 
 use crate::indexes::Removals;
 use crate::items::ItemWaits;
 use crate::receipts::{ArchiveCache, Invocation};
-use crate::streams::{Batchers, NoticedEvents, StreamLimits, StreamSizes};
+use crate::streams::{Batchers, StreamLimits, StreamSizes};
 use crate::tables::{LeaseCache, TableName};
 use crate::transactions::Transactions;
-use crate::{Error, ErrorKind, InjectedBug, Stats};
+use crate::{Error, ErrorKind, InjectedBug, Stats, lock};
 
 /// The authenticated sender of a request.
 pub trait Requester: Send + Sync {
@@ -88,8 +89,38 @@ pub trait StorageQuotas: Debug + Send + Sync {
     fn get(&self, table: &TableName) -> Option<Arc<dyn StorageQuota>>;
 }
 
-/// The state that all requests to one node share.
+/// The subjects of a node's background tasks of one kind. Each has at most one task.
 #[derive(Debug)]
+pub(crate) struct TaskSet<K>(Arc<Mutex<BTreeSet<K>>>);
+
+/// A place in a [`TaskSet`], which is free again once this is dropped.
+pub(crate) struct TaskSlot<K: Ord> {
+    set: TaskSet<K>,
+    pub(crate) key: K,
+}
+
+impl<K> Default for TaskSet<K> {
+    fn default() -> Self {
+        Self(Arc::default())
+    }
+}
+
+impl<K: Ord + Clone> TaskSet<K> {
+    /// Returns a slot, unless `key` already has one or there are `limit` tasks.
+    pub(crate) fn reserve(&self, key: K, limit: usize) -> Option<TaskSlot<K>> {
+        let mut keys = lock(&self.0);
+        (keys.len() < limit && keys.insert(key.clone())).then(|| TaskSlot { set: Self(self.0.clone()), key })
+    }
+}
+
+impl<K: Ord> Drop for TaskSlot<K> {
+    fn drop(&mut self) {
+        lock(&self.set.0).remove(&self.key);
+    }
+}
+
+/// The state that all requests to one node share. The default is for work that neither accepts nor shows ARNs.
+#[derive(Debug, Default)]
 pub struct Database {
     region: String,
     account: String,
@@ -99,7 +130,8 @@ pub struct Database {
     pub(crate) removals: Removals,
     pub(crate) archive: ArchiveCache,
     pub(crate) batchers: Batchers,
-    pub(crate) noticed_events: NoticedEvents,
+    /// The IDs of the events whose items the node is settling for its readers.
+    pub(crate) noticed_events: TaskSet<u128>,
     stream_limits: OnceLock<StreamLimits>,
     quotas: OnceLock<Box<dyn StorageQuotas>>,
     /// The sizes of the streams that the node sweeps, and their limit.
@@ -114,23 +146,7 @@ impl Database {
     /// Creates the state of a node that writes `region` and `account` into ARNs.
     #[must_use]
     pub fn new(region: &str, account: &str) -> Arc<Self> {
-        Arc::new(Self {
-            region: region.to_owned(),
-            account: account.to_owned(),
-            leases: LeaseCache::default(),
-            transactions: Transactions::default(),
-            item_waits: ItemWaits::default(),
-            removals: Removals::default(),
-            archive: ArchiveCache::default(),
-            batchers: Batchers::default(),
-            noticed_events: NoticedEvents::default(),
-            stream_limits: OnceLock::new(),
-            quotas: OnceLock::new(),
-            stream_sizes: StreamSizes::default(),
-            stats: Stats::default(),
-            #[cfg(any(test, feature = "fault-injection"))]
-            injected_bug: OnceLock::new(),
-        })
+        Arc::new(Self { region: region.to_owned(), account: account.to_owned(), ..Self::default() })
     }
 
     /// Makes the background jobs count their overhead in `quotas`. Only the first call counts.

@@ -35,15 +35,8 @@ const PAGE_ITEMS: u16 = 25;
 const KEY: [&str; 2] = ["key", "sort"];
 
 /// The table definitions that the console has cached.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ConsoleDatabase(Arc<Database>);
-
-impl Default for ConsoleDatabase {
-    fn default() -> Self {
-        // The console neither accepts nor shows ARNs.
-        Self(Database::new("", ""))
-    }
-}
 
 impl Requester for DataRequest {
     fn authorize(&self, table: &TableName, level: AccessLevel) -> Result<(), Error> {

@@ -12,8 +12,6 @@
 //! If the item is still in the index, a dead entry is *retired*: it is written again with a TTL that outlasts a page.
 //! A page that has passed the place of the new entry too early then still finds the item by the old one.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::register::{Change, Condition, Revision};
@@ -24,6 +22,7 @@ use super::repair::repair;
 use super::{Entry, IndexDefinition};
 use crate::envelope::{Content, Intent, Pending};
 use crate::items::StoredItem;
+use crate::session::TaskSet;
 use crate::tables::LeasedTable;
 use crate::{Error, InjectedBug, REQUEST_TIMEOUT, Store, store};
 
@@ -48,34 +47,10 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The entries that a node is removing, repairing or summarizing in the background.
 #[derive(Debug, Default)]
 pub(crate) struct Removals {
-    deletes: TaskSet,
-    fences: TaskSet,
-    pub(super) repairs: TaskSet,
-    pub(super) summaries: TaskSet,
-}
-
-/// The addresses of the entries that have a task.
-#[derive(Debug, Default)]
-pub(super) struct TaskSet(Arc<Mutex<BTreeSet<Address>>>);
-
-/// A place in a [`TaskSet`], which is free again once this is dropped.
-pub(super) struct TaskSlot {
-    set: TaskSet,
-    entry: Address,
-}
-
-impl TaskSet {
-    /// Returns a slot, unless the entry already has one or there are `limit` tasks.
-    pub(super) fn reserve(&self, entry: Address, limit: usize) -> Option<TaskSlot> {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        (entries.len() < limit && entries.insert(entry.clone())).then(|| TaskSlot { set: Self(self.0.clone()), entry })
-    }
-}
-
-impl Drop for TaskSlot {
-    fn drop(&mut self) {
-        self.set.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.entry);
-    }
+    deletes: TaskSet<Address>,
+    fences: TaskSet<Address>,
+    pub(super) repairs: TaskSet<Address>,
+    pub(super) summaries: TaskSet<Address>,
 }
 
 /// The state of an entry, by an item that was read after it.
@@ -136,7 +111,7 @@ fn spawn_removal<S: Store>(table: &LeasedTable<S>, entry: Address, change: Chang
     let store = table.for_node().store;
     table.node_store.spawn(async move {
         for failures in 0..DELETE_TRIES {
-            if store::write(&store, &slot.entry, Condition::None, change.clone()).await.is_ok() {
+            if store::write(&store, &slot.key, Condition::None, change.clone()).await.is_ok() {
                 break;
             }
             store.sleep(backoff(RETRY_DELAY_MIN, failures, RETRY_DELAY_MAX)).await;

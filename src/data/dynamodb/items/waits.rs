@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::select;
@@ -15,7 +15,7 @@ use quorate_protocol::wire::{ITEM_WAIT_MAX, WaitRequest};
 use tokio::sync::oneshot;
 
 use crate::tables::LeasedTable;
-use crate::{Error, Store};
+use crate::{Error, Store, lock};
 
 /// The pause instead of a request that has failed: about the time of a commit.
 const RETRY_DELAY: Duration = Duration::from_millis(16);
@@ -23,12 +23,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(16);
 /// The writers of one node that wait, by their items.
 #[derive(Debug, Default)]
 pub(crate) struct ItemWaits(Mutex<BTreeMap<Address, Vec<oneshot::Sender<()>>>>);
-
-impl ItemWaits {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Address, Vec<oneshot::Sender<()>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 impl<S: Store> LeasedTable<S> {
     /// If `result` says that a transaction holds the item, waits until that may have ended, and returns `true`.
@@ -55,7 +49,7 @@ impl<S: Store> LeasedTable<S> {
     /// Returns a channel that closes when the wait for the item ends. Sends `request` unless one is in flight.
     fn join_wait(&self, request: WaitRequest) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        let mut waits = self.database.item_waits.lock();
+        let mut waits = lock(&self.database.item_waits.0);
         let waiters = waits.entry(request.address.clone()).or_default();
         waiters.push(sender);
         let is_first = waiters.len() == 1;
@@ -71,7 +65,7 @@ impl<S: Store> LeasedTable<S> {
                 };
                 // The owner may be frozen.
                 select(pin!(wait), pin!(store.sleep(2 * ITEM_WAIT_MAX))).await;
-                table.database.item_waits.lock().remove(&request.address);
+                lock(&table.database.item_waits.0).remove(&request.address);
             });
         }
         receiver

@@ -6,7 +6,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use quorate_model::item_store::read_page;
@@ -18,7 +18,7 @@ use quorate_protocol::wire::RangeRequest;
 use super::{Invocation, Link, Receipts, WINDOW, digest, window_start};
 use crate::tables::LeasedTable;
 use crate::value::stored::Reader;
-use crate::{Database, Error, ErrorKind, InjectedBug, Store};
+use crate::{Database, Error, ErrorKind, InjectedBug, Store, lock};
 
 /// The ID of the archive's table. Those of other tables are random.
 const TABLE_ID: u128 = 0;
@@ -67,12 +67,8 @@ struct CachedRows {
 pub(crate) struct ArchiveCache(Mutex<CachedRows>);
 
 impl ArchiveCache {
-    fn lock(&self) -> MutexGuard<'_, CachedRows> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn insert(&self, key: (ItemKey, Revision), row: Arc<Receipts>) {
-        let CachedRows { rows, order, bytes } = &mut *self.lock();
+        let CachedRows { rows, order, bytes } = &mut *lock(&self.0);
         let added = ROW_BYTES + row.bytes();
         if let Entry::Vacant(entry) = rows.entry(key) {
             entry.insert(row);
@@ -216,7 +212,7 @@ impl BatchReceipts {
             return true;
         }
         let key = item_key(item);
-        let cache = database.archive.lock();
+        let cache = lock(&database.archive.0);
         while let Some(link) = self.missing(invocation) {
             let Some(row) = cache.rows.get(&(key, link.revision)) else { return false };
             self.push_row(row.clone());

@@ -8,7 +8,7 @@
 //! slot, because the sweeper waits for these leases before it deletes below a new trim point.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate_protocol::types::Instant;
@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::log::{Log, SEARCH_SLOTS, too_busy};
 use super::slot::{SLOT_RECORDS_MAX, Slot, SlotEntry};
 use crate::tables::LEASE;
-use crate::{Database, Error, ErrorKind, InjectedBug, Store};
+use crate::{Database, Error, ErrorKind, InjectedBug, Store, lock};
 
 /// The time for which the known end of a log is used for new events. It bounds the slots that their searches pass.
 const END_AGE_MAX: Duration = Duration::from_millis(200);
@@ -144,10 +144,6 @@ type SharedBatcher = Arc<Mutex<Batcher>>;
 /// The batchers of a node, by stream and shard.
 #[derive(Debug, Default)]
 pub(crate) struct Batchers(Mutex<BTreeMap<(u128, u8), SharedBatcher>>);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl Batchers {
     /// Returns the batcher of a log.

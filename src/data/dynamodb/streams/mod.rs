@@ -42,6 +42,6 @@ pub(crate) use maintenance::{
     PassStart, awaits_seal, begin_pass, drop_unsealed, end_pass, finish_enabling, is_pass_urgent, maintain,
     needs_passes,
 };
-pub(crate) use publish::{NoticedEvents, new_event, notice, publish};
+pub(crate) use publish::{new_event, notice, publish};
 pub(crate) use read::{GetRecords, GetShardIterator};
 pub use size_limit::{CutCause, STREAM_BYTES_MIN, StreamSizes, trim};

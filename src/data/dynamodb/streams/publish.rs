@@ -1,7 +1,6 @@
 //! The creation and the publication of events.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use quorate_protocol::types::Address;
 
@@ -13,7 +12,7 @@ use crate::envelope::{Cause, Event, Pending};
 use crate::items::Purpose;
 use crate::tables::LeasedTable;
 use crate::value::Image;
-use crate::{Database, Error, InjectedBug, Store};
+use crate::{Error, InjectedBug, Store};
 
 /// The number of pages after which a search saves its progress, so that a request that times out has not been in vain.
 const PAGES_PER_SAVE: u64 = 8;
@@ -158,36 +157,12 @@ async fn save_progress<S: Store>(
     table.replace(address, item.revision, item.envelope).await.map(|_| true)
 }
 
-/// The events whose items a node is settling for its readers.
-#[derive(Debug, Default)]
-pub(crate) struct NoticedEvents(Mutex<BTreeSet<u128>>);
-
-impl NoticedEvents {
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<u128>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// A guard that removes an ID from the [`NoticedEvents`].
-struct NoticedEvent(Arc<Database>, u128);
-
-impl Drop for NoticedEvent {
-    fn drop(&mut self) {
-        self.0.noticed_events.lock().remove(&self.1);
-    }
-}
-
 /// Settles the item in the background if a reader has found an event that its writer seems to have abandoned.
 pub(crate) fn notice<S: Store>(table: &LeasedTable<S>, address: &Address, event: &Event) {
     if table.store.now().as_millis().abs_diff(event.time.as_millis()) < ABANDONED_MILLIS {
         return;
     }
-    let mut noticed = table.database.noticed_events.lock();
-    if noticed.len() >= NOTICED_MAX || !noticed.insert(event.id) {
-        return;
-    }
-    drop(noticed);
-    let guard = NoticedEvent(table.database.clone(), event.id);
+    let Some(slot) = table.database.noticed_events.reserve(event.id, NOTICED_MAX) else { return };
     let mut for_node = table.for_node();
     let address = address.clone();
     table.node_store.spawn(async move {
@@ -195,6 +170,6 @@ pub(crate) fn notice<S: Store>(table: &LeasedTable<S>, address: &Address, event:
         if let Ok(item) = for_node.get(&address).await {
             drop(for_node.settle(&address, item, Purpose::Clean).await);
         }
-        drop(guard);
+        drop(slot);
     });
 }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -20,7 +20,7 @@ use super::{StreamDefinition, StreamStatus};
 use crate::sweeper::{Cursor, clear_events};
 use crate::tables::catalog::{self, CatalogEntry};
 use crate::tables::{LeasedTable, TableName};
-use crate::{Database, Error, InjectedBug, Store};
+use crate::{Database, Error, InjectedBug, Store, lock};
 
 /// The size below which neither a full disk nor a small storage quota cuts a stream. The largest record fits.
 pub const STREAM_BYTES_MIN: u64 = 1 << 20;
@@ -57,10 +57,6 @@ impl fmt::Debug for StreamSizes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StreamSizes").finish_non_exhaustive()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl StreamSizes {
@@ -352,7 +348,7 @@ pub async fn trim<S: Store>(
     name: &TableName,
     is_chosen: impl Fn(&StreamDefinition) -> bool,
 ) -> Result<usize, Error> {
-    let database = Database::new("", "");
+    let database = Arc::default();
     let store = &store.with_purpose(WritePurpose::FreeSpace);
     let found = catalog::read(store, name).await?;
     let chosen: Vec<_> = found.streams().map(|(stream, _)| stream).filter(|stream| is_chosen(stream)).collect();

@@ -4,6 +4,7 @@
 //! entries that are dead. A table is checked once a day. A small one is checked more often while its counts change.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -19,7 +20,7 @@ use crate::indexes::{self, EntryCheck, IndexDefinition, IndexStatus};
 use crate::items::{Purpose, StoredItem};
 use crate::tables::{LeasedTable, TableDefinition, TableId, TableName};
 use crate::value::Image;
-use crate::{Database, Error, ErrorKind, Store};
+use crate::{Error, ErrorKind, Store};
 
 /// The least time between two checks, and before the first. The tables of most tests never live that long.
 pub(super) const INTERVAL_MIN: Duration = Duration::from_secs(60);
@@ -260,7 +261,7 @@ pub async fn verify<S: Store>(
     on_progress: &mut dyn FnMut(u64),
 ) -> Result<Verification, Error> {
     // A check shows no ARNs, and so needs neither a region nor an account.
-    let mut table = LeasedTable::open(&Database::new("", ""), store, store, name).await?;
+    let mut table = LeasedTable::open(&Arc::default(), store, store, name).await?;
     let mut pass = CheckPass::new(table.definition());
     let mut error = None;
     while let Some(current) = &pass.current {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -16,7 +16,7 @@ use super::schedule::{
 use super::standby::{self, Standby};
 use crate::tables::catalog::{self, Copies};
 use crate::tables::{LeasedTable, TableId, TableName};
-use crate::{Database, Error, ErrorKind, InjectedBug, Store, streams};
+use crate::{Database, Error, ErrorKind, InjectedBug, Store, lock, streams};
 
 /// The time limit of each request to the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -91,7 +91,7 @@ impl<S: Store> Context<S> {
 
     /// Locks the stats of the current round.
     pub(super) fn stats(&self) -> MutexGuard<'_, SweepStats> {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.stats)
     }
 
     /// Returns the partitions that this node sweeps, and those of which it is the second live owner.

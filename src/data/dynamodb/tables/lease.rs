@@ -9,7 +9,7 @@
 //! several callers wait for that read.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -18,7 +18,7 @@ use quorate_protocol::wire::WritePurpose;
 
 use super::{TableDefinition, TableName, TableStatus, catalog};
 use crate::indexes::IndexDefinition;
-use crate::{Database, Error, ErrorKind, InjectedBug, Session, Store};
+use crate::{Database, Error, ErrorKind, InjectedBug, Session, Store, lock};
 
 /// The time for which a node may use a definition.
 pub(crate) const LEASE: Duration = Duration::from_millis(250);
@@ -75,17 +75,13 @@ struct CachedTables {
 pub(crate) struct LeaseCache(Mutex<CachedTables>);
 
 impl LeaseCache {
-    fn lock(&self) -> MutexGuard<'_, CachedTables> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn get(&self, name: &TableName) -> Option<CachedTable> {
-        self.lock().tables.get(name).cloned()
+        lock(&self.0).tables.get(name).cloned()
     }
 
     /// Records the result of a read from `start` to `end`, and returns its lease if the table is active.
     fn record(&self, name: &TableName, start: Instant, end: Instant, table: Option<TableDefinition>) -> Option<Lease> {
-        let CachedTables { tables, bytes } = &mut *self.lock();
+        let CachedTables { tables, bytes } = &mut *lock(&self.0);
         let lease = table.filter(|table| table.status == TableStatus::Active).map(|table| {
             let cached = tables.get(name).map(|cached| &cached.lease);
             let same =
@@ -112,7 +108,7 @@ impl LeaseCache {
 
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.lock().tables.len()
+        lock(&self.0).tables.len()
     }
 }
 

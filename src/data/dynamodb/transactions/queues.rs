@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use futures_util::future::{Either, select};
 use quorate_protocol::types::{Address, Instant};
 use tokio::sync::oneshot;
 
-use crate::{Error, ErrorKind, Store};
+use crate::{Error, ErrorKind, Store, lock};
 
 /// The queues of the items for which the node runs transactions.
 #[derive(Debug, Default)]
@@ -36,10 +36,6 @@ pub(super) struct QueueEntry<'a> {
 }
 
 impl TransactionQueues {
-    fn lock(&self) -> MutexGuard<'_, Queues> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits for the turn of a transaction on distinct `addresses`. Fails with `Throttling` at `deadline`.
     pub(super) async fn take<S: Store>(
         &self,
@@ -62,7 +58,7 @@ impl TransactionQueues {
     }
 
     fn join(&self, addresses: Vec<Address>) -> (QueueEntry<'_>, Option<oneshot::Receiver<()>>) {
-        let mut queues = self.lock();
+        let mut queues = lock(&self.0);
         queues.last_number += 1;
         let number = queues.last_number;
         let mut blocked = 0;
@@ -83,14 +79,14 @@ impl TransactionQueues {
 
 impl QueueEntry<'_> {
     fn longest_queue(&self) -> Option<(usize, &Address)> {
-        let queues = self.queues.lock();
+        let queues = lock(&self.queues.0);
         self.addresses.iter().filter_map(|address| Some((queues.items.get(address)?.len(), address))).max()
     }
 }
 
 impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
-        let Queues { items, waiting, .. } = &mut *self.queues.lock();
+        let Queues { items, waiting, .. } = &mut *lock(&self.queues.0);
         waiting.remove(&self.number);
         for address in &self.addresses {
             let queue = items.get_mut(address).expect("a queue exists until it is empty");

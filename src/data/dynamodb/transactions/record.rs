@@ -8,7 +8,6 @@
 //! `format` is the byte 1. Only a committed record has items. Counts and lengths are LEB128, and IDs are big-endian.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +18,7 @@ use super::ACTIONS_MAX;
 use crate::envelope::Attempt;
 use crate::tables::{LeasedTable, TableName};
 use crate::value::stored::{Reader, write_integer, write_with_length};
-use crate::{Database, Error, ErrorKind, Store, store};
+use crate::{Database, Error, ErrorKind, Store, lock, store};
 
 const FORMAT: u8 = 1;
 /// The time after which a pending attempt is aborted. It bounds the time for which a crashed node blocks an item.
@@ -178,8 +177,7 @@ pub(super) async fn abort_if_overdue<S: Store>(
     revision: Revision,
 ) -> bool {
     let now = store.instant();
-    let pending = &database.transactions.pending;
-    let first_seen = pending.lock().unwrap_or_else(PoisonError::into_inner).first_seen(record.attempt.id, now);
+    let first_seen = lock(&database.transactions.pending).first_seen(record.attempt.id, now);
     now.since(first_seen) >= PENDING_TTL && Box::pin(abort(store, record, revision)).await
 }
 
