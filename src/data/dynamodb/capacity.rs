@@ -1,7 +1,6 @@
 //! Consumed capacity, by AWS's formulas. It is only reported, and throttles nothing.
 
 use std::collections::BTreeMap;
-use std::iter::Sum;
 use std::ops::{Add, AddAssign};
 
 use serde::{Deserialize, Serialize, Serializer, ser};
@@ -96,12 +95,6 @@ impl AddAssign for Capacity {
     }
 }
 
-impl Sum for Capacity {
-    fn sum<I: Iterator<Item = Self>>(capacities: I) -> Self {
-        capacities.fold(Self::default(), Add::add)
-    }
-}
-
 impl Serialize for Capacity {
     /// Writes a JSON number with one decimal, as AWS does.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -171,7 +164,10 @@ impl IndexCapacity {
     }
 
     fn total(&self) -> Capacity {
-        self.global.values().chain(self.local.values()).map(|share| share.capacity_units).sum()
+        self.global
+            .values()
+            .chain(self.local.values())
+            .fold(Capacity::default(), |sum, share| sum + share.capacity_units)
     }
 }
 

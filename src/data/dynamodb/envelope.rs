@@ -19,7 +19,7 @@ use bytes::Bytes;
 use quorate_protocol::types::WallTime;
 
 use crate::value::Image;
-use crate::value::stored::{JsonImage, Reader, write_integer};
+use crate::value::stored::{JsonImage, Reader, write_integer, write_with_length};
 use crate::{Error, ErrorKind, Receipts};
 
 const FORMAT: u8 = 1;
@@ -279,8 +279,7 @@ impl Content {
 
 impl Intent {
     fn write(&self, output: &mut Vec<u8>) {
-        write_integer(self.attempt.record.len() as u64, output);
-        output.extend_from_slice(&self.attempt.record);
+        write_with_length(&self.attempt.record, output);
         output.extend(self.attempt.id.to_be_bytes());
         output.push(self.change.is_some().into());
         if let Some(change) = &self.change {

@@ -21,7 +21,7 @@ use ring::digest::{SHA256, digest};
 use super::{IndexDefinition, IndexKey};
 use crate::envelope::{EntryName, Envelope};
 use crate::tables::TableDefinition;
-use crate::value::stored::{Reader, write_integer, write_with_length};
+use crate::value::stored::{Reader, write_with_length};
 use crate::{Error, ErrorKind};
 
 const FORMAT: u8 = 1;
@@ -143,8 +143,7 @@ impl Entry {
 
 fn pointer_to(item: &Address) -> Vec<u8> {
     let mut pointer = Vec::with_capacity(2 + item.key().len() + item.sort().len());
-    write_integer(item.key().len() as u64, &mut pointer);
-    pointer.extend_from_slice(item.key());
+    write_with_length(item.key(), &mut pointer);
     pointer.extend_from_slice(item.sort());
     pointer
 }

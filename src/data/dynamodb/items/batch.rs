@@ -140,14 +140,12 @@ impl BatchWriteItem {
         if tables.values().map(Vec::len).sum::<usize>() > WRITES_MAX {
             return Err(Error::validation("Too many items requested for the BatchWriteItem call"));
         }
-        let mut writes = BTreeMap::new();
+        let mut by_table = BTreeMap::new();
         for (name, requests) in tables {
-            writes.insert(
-                name,
-                requests.into_iter().map(|request| request.into_write(options)).collect::<Result<_, _>>()?,
-            );
+            let writes = requests.into_iter().map(|request| request.into_write(options));
+            by_table.insert(name, writes.collect::<Result<_, _>>()?);
         }
-        Ok((writes, options))
+        Ok((by_table, options))
     }
 }
 
@@ -183,13 +181,10 @@ async fn write_with_retries<S: Store>(
     element: &Element<'_, S>,
     deadlines: UpdateDeadlines,
 ) -> Result<Written, Error> {
+    let Element { table, address, write, .. } = element;
     let mut retries = 0;
     loop {
-        let error = match element
-            .table
-            .write_item(&element.address, &element.write, None, Some(session.requester), deadlines)
-            .await
-        {
+        let error = match table.write_item(address, write, None, Some(session.requester), deadlines).await {
             Ok(written) => return Ok(written),
             Err(error) => error,
         };

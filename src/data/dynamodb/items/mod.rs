@@ -30,7 +30,7 @@ pub(crate) use collection::ItemCollectionMetrics;
 pub(crate) use draft::{Action, ItemWrite, Written};
 pub(crate) use options::{ReturnOptions, ReturnParameters};
 use quorate_protocol::types::Address;
-pub(crate) use read::{BatchGetItem, GetItem};
+pub(crate) use read::{BatchGetItem, GetItem, address_of, parse_projection};
 pub(crate) use settle::{Purpose, StoredItem};
 pub(crate) use single::{DeleteItem, PutItem, UpdateItem};
 pub(crate) use waits::ItemWaits;

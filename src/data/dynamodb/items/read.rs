@@ -81,7 +81,7 @@ impl Request for GetItem {
     }
 }
 
-fn parse_projection(
+pub(crate) fn parse_projection(
     attributes_to_get: Option<Vec<String>>,
     projection_expression: Option<String>,
     names: Option<Names>,
@@ -96,7 +96,7 @@ fn project(projection: Option<&Projection>, item: Image) -> Image {
     }
 }
 
-fn address_of(table: &TableDefinition, key: &Item) -> Result<Address, Error> {
+pub(crate) fn address_of(table: &TableDefinition, key: &Item) -> Result<Address, Error> {
     Ok(table.key_schema.encode_key(key)?.address(table.storage()))
 }
 

@@ -91,7 +91,10 @@ impl<S: ScanStore + TimedItemStore> TableWalk<S> {
     /// # Errors
     /// Fails if a partition has no majority. The call can then be repeated.
     pub async fn next_batch(&mut self) -> Result<Option<Vec<(Address, GetReply)>>, Error> {
-        self.read_batch().await.map_err(|error| Error::from_store::<S>(&error))
+        let Some(requests) = self.next_gets().await? else { return Ok(None) };
+        let gets: Vec<_> = requests.into_iter().map(|request| self.store.get(request)).collect();
+        let replies = try_join_all(gets).await.map_err(|error| Error::from_store::<S>(&error))?;
+        Ok(Some(self.queue.take_batch(replies.into_iter().map(Some))))
     }
 
     /// Like [`Self::next_batch`], but passes over the items that cannot be read, and adds their errors to `unreadable`.
@@ -99,29 +102,20 @@ impl<S: ScanStore + TimedItemStore> TableWalk<S> {
         &mut self,
         unreadable: &mut Vec<Error>,
     ) -> Result<Option<Vec<(Address, GetReply)>>, Error> {
-        let Some(requests) = self.next_gets().await.map_err(|error| Error::from_store::<S>(&error))? else {
-            return Ok(None);
-        };
+        let Some(requests) = self.next_gets().await? else { return Ok(None) };
         let gets: Vec<_> = requests.into_iter().map(|request| self.store.get(request)).collect();
         let replies = join_all(gets).await;
         unreadable.extend(replies.iter().filter_map(|reply| reply.as_ref().err()).map(Error::from_store::<S>));
         Ok(Some(self.queue.take_batch(replies.into_iter().map(Result::ok))))
     }
 
-    async fn read_batch(&mut self) -> Result<Option<Vec<(Address, GetReply)>>, S::Error> {
-        let Some(requests) = self.next_gets().await? else { return Ok(None) };
-        let gets: Vec<_> = requests.into_iter().map(|request| self.store.get(request)).collect();
-        let replies = try_join_all(gets).await?;
-        Ok(Some(self.queue.take_batch(replies.into_iter().map(Some))))
-    }
-
     /// Returns the requests for the next batch, or `None` at the end.
-    async fn next_gets(&mut self) -> Result<Option<Vec<GetRequest>>, S::Error> {
+    async fn next_gets(&mut self) -> Result<Option<Vec<GetRequest>>, Error> {
         while self.queue.keys.is_empty() {
             if self.is_finished() {
                 return Ok(None);
             }
-            self.list().await?;
+            self.list().await.map_err(|error| Error::from_store::<S>(&error))?;
         }
         Ok(Some(self.queue.gets()))
     }

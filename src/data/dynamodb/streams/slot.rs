@@ -16,7 +16,7 @@ use super::StreamViewType;
 use crate::envelope::{Cause, EVENT_CHANGES_MAX, Event};
 use crate::key::KeySchema;
 use crate::value::Item;
-use crate::value::stored::{Reader, write_image, write_integer};
+use crate::value::stored::{Reader, write_image, write_integer, write_with_length};
 use crate::{Error, ErrorKind};
 
 const FORMAT: u8 = 1;
@@ -61,8 +61,7 @@ impl Slot {
         output.extend([FORMAT, if *self == Self::Seal { KIND_SEAL } else { KIND_RECORDS }]);
         for entry in self.entries() {
             output.extend(entry.id.to_be_bytes());
-            write_integer(entry.record.len() as u64, &mut output);
-            output.extend_from_slice(&entry.record);
+            write_with_length(&entry.record, &mut output);
         }
         output
     }

@@ -108,12 +108,9 @@ impl Backfill {
 async fn fill_item<S: Store>(mut table: LeasedTable<S>, address: Address, item: StoredItem) -> Result<(), Error> {
     // An intent that was written under the new definition has all entries for either outcome. Waiting for it is
     // needless, and would never end on an item that one transaction after another holds.
+    let is_complete = |content| indexes::is_complete(table.definition(), content);
     if let Some(Pending::Intent(intent)) = &item.envelope.pending
-        && intent
-            .change
-            .iter()
-            .chain([&item.envelope.content])
-            .all(|content| indexes::is_complete(table.definition(), content))
+        && intent.change.iter().chain([&item.envelope.content]).all(is_complete)
     {
         return Ok(());
     }

@@ -121,14 +121,11 @@ pub(super) async fn visit<S: Store, T, F: Future<Output = Result<T, Error>>>(
     let mut calls = Vec::new();
     for (address, reply) in items {
         calls.push(async move {
-            let stored = Snapshot::from_reply::<S>(reply).map_err(|error| Error::from_store::<S>(&error));
-            match stored {
-                Ok(stored) => {
-                    let item = table.decode(&address, &stored)?;
-                    Ok(handler(table.clone(), address, item).await)
-                }
-                Err(error) => Ok(Err(error)),
-            }
+            let item = match Snapshot::from_reply::<S>(reply) {
+                Ok(stored) => table.decode(&address, &stored)?,
+                Err(error) => return Ok(Err(Error::from_store::<S>(&error))),
+            };
+            Ok(handler(table.clone(), address, item).await)
         });
     }
     let mut visits = Visits { results: Vec::new(), undecodable: Vec::new(), failures: Vec::new() };

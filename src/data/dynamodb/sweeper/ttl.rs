@@ -44,8 +44,7 @@ impl Request for DescribeTimeToLive {
     }
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
-        let entry = catalog::read(&session.store, &self.table_name).await?;
-        let description = match entry.table.ok_or_else(|| catalog::not_found(&self.table_name))?.ttl_attribute {
+        let description = match session.read_table(&self.table_name).await?.ttl_attribute {
             Some(name) => json!({"TimeToLiveStatus": "ENABLED", "AttributeName": name}),
             None => json!({"TimeToLiveStatus": "DISABLED"}),
         };

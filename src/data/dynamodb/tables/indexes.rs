@@ -162,10 +162,6 @@ struct NewIndex {
 }
 
 impl NewLocalIndex {
-    fn parse(self, attributes: &[AttributeDefinition], id: TableId, path: &str) -> Result<NewIndex, Error> {
-        self.parse_as(IndexKind::Local, attributes, id, path)
-    }
-
     /// Parses the parameters that both kinds of indexes have.
     fn parse_as(
         self,
@@ -301,7 +297,7 @@ pub(super) fn create(
     }
     for (position, index) in (1..).zip(local.unwrap_or_default()) {
         let path = format!("localSecondaryIndexes.{position}.member");
-        index.parse(attributes, new_id(), &path)?.add_to(table, IndexStatus::Active)?;
+        index.parse_as(IndexKind::Local, attributes, new_id(), &path)?.add_to(table, IndexStatus::Active)?;
     }
     for (position, index) in (1..).zip(global.unwrap_or_default()) {
         let path = format!("globalSecondaryIndexes.{position}.member");
@@ -343,12 +339,10 @@ impl IndexUpdates {
                     (index.definition.name.clone(), "create")
                 }
                 (None, Some(index), None) => {
-                    let ChangedIndex {
-                        index_name: name,
-                        provisioned_throughput: provisioned,
-                        on_demand_throughput: on_demand,
-                        warm_throughput: warm,
-                    } = index;
+                    let name = index.index_name;
+                    let provisioned = index.provisioned_throughput;
+                    let on_demand = index.on_demand_throughput;
+                    let warm = index.warm_throughput;
                     if provisioned.is_none() && on_demand.is_none() && warm.is_none() {
                         return Err(Error::missing(&path("update.provisionedThroughput")));
                     }

@@ -21,7 +21,7 @@ use super::settings::{
 use super::tags::{Tag, parse_tags};
 use super::{TableDefinition, TableId, TableName, TableStatus};
 use crate::error::Violations;
-use crate::indexes::{IndexKind, IndexStatus};
+use crate::indexes::{IndexDefinition, IndexKind, IndexStatus};
 use crate::operations::Request;
 use crate::streams::{self, StreamSpecification};
 use crate::sweeper::{Counts, SweepStatus, read_status};
@@ -101,7 +101,7 @@ fn add_counts(table: &TableDefinition, swept: &SweepStatus, description: &mut Js
 
 impl<S: Store> Session<'_, S> {
     /// Reads the definition of a table in any state from the catalog.
-    pub(super) async fn read_table(&self, name: &TableName) -> Result<TableDefinition, Error> {
+    pub(crate) async fn read_table(&self, name: &TableName) -> Result<TableDefinition, Error> {
         catalog::read(&self.store, name).await?.table.ok_or_else(|| catalog::not_found(name))
     }
 }
@@ -140,10 +140,7 @@ impl CreateTable {
         let name = required(self.table_name.as_ref())?.without_arn();
         refuse_used(&[
             ("VectorIndexes", self.vector_indexes.is_some()),
-            (
-                "An enabled SSESpecification",
-                self.sse_specification.is_some_and(|specification| specification.is_enabled()),
-            ),
+            ("An enabled SSESpecification", self.sse_specification.as_ref().is_some_and(SseSpecification::is_enabled)),
             ("ResourcePolicy", self.resource_policy.is_some()),
             ("GlobalTableSourceArn", self.global_table_source_arn.is_some()),
             ("GlobalTableSettingsReplicationMode", self.global_table_settings_replication_mode.is_some()),
@@ -217,16 +214,11 @@ impl Request for DescribeTable {
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let table = session.read_table(required(self.table_name.as_ref())?).await?;
+        // A local index has no status of its own. It is backfilled only after a restore.
+        let is_backfilling =
+            |index: &IndexDefinition| index.kind == IndexKind::Local && index.status == IndexStatus::Creating;
         let status = match table.status {
-            // A local index has no status of its own. It is backfilled only after a restore.
-            TableStatus::Active
-                if table
-                    .indexes
-                    .iter()
-                    .any(|index| index.kind == IndexKind::Local && index.status == IndexStatus::Creating) =>
-            {
-                "UPDATING"
-            }
+            TableStatus::Active if table.indexes.iter().any(is_backfilling) => "UPDATING",
             TableStatus::Active => "ACTIVE",
             TableStatus::Restoring => "CREATING",
         };

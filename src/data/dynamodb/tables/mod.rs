@@ -26,8 +26,6 @@ mod settings;
 mod stubs;
 mod tags;
 
-#[cfg(test)]
-pub(crate) use catalog::{CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, catalog_address};
 pub use definition::{TableDefinition, TableId, TableStatus};
 #[cfg(test)]
 pub(crate) use lease::CACHE_MAX;

@@ -10,10 +10,9 @@ use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, TestRequester, create_table_request};
-use crate::tables::catalog::read;
+use crate::tables::catalog::{CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, catalog_address, read};
 use crate::tables::{
-    CACHE_MAX, CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, TableDefinition, TableId, TableName, abort_restore,
-    begin_restore, catalog_address, finish_restore, list_definitions,
+    CACHE_MAX, TableDefinition, TableId, TableName, abort_restore, begin_restore, finish_restore, list_definitions,
 };
 use crate::{Error, ErrorKind, InjectedBug};
 

@@ -14,9 +14,8 @@ use super::{ADMIN, Fault, TestCluster, create_table_request};
 use crate::ErrorKind;
 use crate::indexes::{IndexDefinition, IndexStatus};
 use crate::sweeper::Sweeper;
-use crate::tables::{
-    CatalogEntry, DROPPED_IDS_MAX, TableDefinition, TableId, TableName, begin_restore, finish_restore,
-};
+use crate::tables::catalog::{CatalogEntry, DROPPED_IDS_MAX};
+use crate::tables::{TableDefinition, TableId, TableName, begin_restore, finish_restore};
 
 /// Returns an index whose `keys` are one-letter names, with a slash before those of the sort key.
 fn index(name: &str, keys: &str) -> Json {

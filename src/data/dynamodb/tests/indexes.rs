@@ -23,7 +23,8 @@ use super::items::with;
 use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestStore, all_pages, create_table_request};
 use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
 use crate::indexes::{self, EntryCheck, IndexDefinition, IndexStatus};
-use crate::tables::{CatalogEntry, LeasedTable, TableDefinition, catalog};
+use crate::tables::catalog::{self, CatalogEntry};
+use crate::tables::{LeasedTable, TableDefinition};
 use crate::value::tests::item;
 use crate::{Error, ErrorKind, InjectedBug, REQUEST_TIMEOUT};
 

@@ -15,7 +15,8 @@ use crate::envelope::{Attempt, EntryName, Envelope, Intent, Pending};
 use crate::indexes::IndexStatus;
 use crate::streams::StreamStatus;
 use crate::sweeper::{Counts, Findings, SweepStatus, Sweeper, read_status, state_address, verify};
-use crate::tables::{TableDefinition, TableId, begin_restore, catalog_address, finish_restore};
+use crate::tables::catalog::catalog_address;
+use crate::tables::{TableDefinition, TableId, begin_restore, finish_restore};
 use crate::value::Item;
 use crate::{ErrorKind, InjectedBug};
 

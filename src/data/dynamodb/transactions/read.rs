@@ -21,7 +21,8 @@ use super::{ActionItem, AttemptState, BYTES_MAX, TableSet, check_count, check_si
 use crate::capacity::ReturnConsumedCapacity;
 use crate::envelope::{Attempt, Intent, Pending};
 use crate::error::Violations;
-use crate::expression::{Names, Parameters, Projection};
+use crate::expression::Names;
+use crate::items::{address_of, parse_projection};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableName};
 use crate::value::{Image, UniqueMap, Value};
@@ -174,11 +175,7 @@ impl<S: Store> SnapshotRead<S> {
                 break;
             }
             rounds += 1;
-            bytes += next
-                .iter()
-                .filter_map(|observation| observation.stored.value.as_ref())
-                .map(bytes::Bytes::len)
-                .sum::<usize>();
+            bytes += next.iter().flat_map(|item| &item.stored.value).map(bytes::Bytes::len).sum::<usize>();
             if rounds == ROUNDS_MAX
                 || rounds >= ROUNDS_MIN && (bytes > ROUNDS_BYTES_MAX || session.store.instant() >= end)
             {
@@ -213,14 +210,6 @@ impl<S: Store> SnapshotRead<S> {
     }
 }
 
-impl Get {
-    fn parse_projection(&mut self) -> Result<Option<Projection>, Error> {
-        let names = self.expression_attribute_names.take();
-        let projection_expression = self.projection_expression.take();
-        Ok(Parameters { names, projection_expression, ..Parameters::default() }.parse()?.projection)
-    }
-}
-
 impl Request for TransactGetItems {
     type Response = TransactGetResponse;
 
@@ -234,15 +223,15 @@ impl Request for TransactGetItems {
         let mut violations = Violations::default();
         check_count(&mut violations, self.transact_items.len());
         violations.finish()?;
-        let projections = self.transact_items.iter_mut().map(|item| item.get.parse_projection());
+        let projections = self.transact_items.iter_mut().map(|TransactGetItem { get }| {
+            parse_projection(None, get.projection_expression.take(), get.expression_attribute_names.take())
+        });
         let projections = projections.collect::<Result<Vec<_>, _>>()?;
         let names = self.tables().cloned().collect();
         let (tables, positions) = lease_tables(session, names).await?;
-        let addresses = self.transact_items.iter().zip(&positions).map(|(item, table)| {
-            let table = tables.leases[*table].definition();
-            Ok(table.key_schema.encode_key(&item.get.key.0)?.address(table.storage()))
-        });
-        let addresses = addresses.collect();
+        let actions = self.transact_items.iter().zip(&positions);
+        let addresses =
+            actions.map(|(item, table)| address_of(tables.leases[*table].definition(), &item.get.key.0)).collect();
         let items = locate(positions, addresses)?;
         let mut read = SnapshotRead { tables, items, observed: Vec::new(), outcomes: States::new() };
         read.find_snapshot(session).await?;
