@@ -7,7 +7,7 @@
 //! 2. Check the date and the key ID of the signature (`signature`), before any of the body is read.
 //! 3. Read the body. It counts toward the quota of the client's address, because a key ID is not a secret.
 //! 4. Verify the signature. From here on, the request counts toward the quotas of its principal (`memory`).
-//! 5. Run the operation, which checks the grants on its tables (`caller`).
+//! 5. Run the operation, which checks the grants on its tables (`requester`).
 //!
 //! `sweeper` runs the background task: backfills, TTL, checks and purges.
 //!

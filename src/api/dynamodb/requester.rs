@@ -17,44 +17,22 @@ use crate::error::from_failure;
 
 /// The sender of a request whose signature is verified.
 pub(crate) struct SignedRequester<'a> {
-    backend: &'a Arc<dyn Backend>,
-    principal: &'a Role,
-    source: &'a ClientIdentity,
-    operation: Operation,
+    pub(crate) backend: &'a Arc<dyn Backend>,
+    pub(crate) principal: &'a Role,
+    pub(crate) source: &'a ClientIdentity,
+    pub(crate) operation: Operation,
     /// The `Host` of the request.
-    endpoint: &'a str,
-    response_quota: Arc<dyn ResponseQuota>,
-    invocation: Option<Invocation>,
+    pub(crate) endpoint: &'a str,
+    pub(crate) response_quota: Arc<dyn ResponseQuota>,
+    pub(crate) invocation: Option<Invocation>,
     /// The audit entry. It starts with the authorization, which is the first step that knows the table.
-    action: OnceLock<PendingActions>,
+    pub(crate) action: OnceLock<PendingActions>,
     /// Whether the authorization failed. The error may not show that, because a node without a majority returns a
     /// retryable error instead.
-    is_denied: AtomicBool,
+    pub(crate) is_denied: AtomicBool,
 }
 
-impl<'a> SignedRequester<'a> {
-    pub(crate) fn new(
-        backend: &'a Arc<dyn Backend>,
-        principal: &'a Role,
-        source: &'a ClientIdentity,
-        operation: Operation,
-        endpoint: &'a str,
-        response_quota: Arc<dyn ResponseQuota>,
-        invocation: Option<Invocation>,
-    ) -> Self {
-        Self {
-            backend,
-            principal,
-            source,
-            operation,
-            endpoint,
-            response_quota,
-            invocation,
-            action: OnceLock::new(),
-            is_denied: AtomicBool::new(false),
-        }
-    }
-
+impl SignedRequester<'_> {
     /// Records the outcome of an administrative request. If the requester is dropped instead, the outcome is unknown.
     pub(crate) fn finish(self, error: Option<&Error>) {
         let Some(action) = self.action.into_inner() else { return };

@@ -1,6 +1,7 @@
 //! The HTTP service that takes a request from its headers to its response.
 
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody as _};
@@ -212,10 +213,17 @@ impl DynamoDbService {
 
         let store = NodeItemStore::new(self.shared.shards.clone(), client, REQUEST_TIMEOUT);
         let store = store.with_shared_timeout().with_accounting(memory.accounting());
-        let endpoint = single_header(&request.headers, "host")?.unwrap_or_default();
-        let quota = memory.response_quota();
-        let requester =
-            SignedRequester::new(backend, &principal, peer.identity(), operation, endpoint, quota, invocation);
+        let requester = SignedRequester {
+            backend,
+            principal: &principal,
+            source: peer.identity(),
+            operation,
+            endpoint: single_header(&request.headers, "host")?.unwrap_or_default(),
+            response_quota: memory.response_quota(),
+            invocation,
+            action: OnceLock::new(),
+            is_denied: AtomicBool::new(false),
+        };
         let session =
             Session { database: &self.shared.database, store, node_store: &self.node_store, requester: &requester };
         let call = decoded.map(|decoded| session.start(decoded));

@@ -1,4 +1,4 @@
-//! The operations on the lifecycle rules of a bucket. `api::lifecycle` applies the rules.
+//! The operations on the lifecycle rules of a bucket. `ObjectJobs` applies the rules.
 
 use std::collections::BTreeSet;
 
