@@ -36,6 +36,7 @@ use ring::hmac;
 use tokio::sync::{Notify, oneshot};
 
 use crate::audit::AuditEvent;
+use crate::sigv4::{ALGORITHM, hex_digest};
 use crate::{Backend, BufferKind, ClientIdentity, HttpCounters, NodeMemory, PendingReply, ShardRequest};
 
 /// An override for the fake node's next reply.
@@ -588,6 +589,18 @@ pub fn sign_v4(secret: &str, scope: &str, message: &str) -> String {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
     };
     hex::encode(scope.split('/').chain([message]).fold(format!("AWS4{secret}").into_bytes(), sign))
+}
+
+/// Returns the `Authorization` header that signs `headers` in their order. `credential` is the key ID and the scope,
+/// and `target` is the method, the path and the query, each on its own line.
+pub fn authorize_v4(secret: &str, credential: &str, target: &str, headers: &[(&str, &str)], payload: &str) -> String {
+    let (_, scope) = credential.split_once('/').unwrap();
+    let date = headers.iter().find(|(name, _)| *name == "x-amz-date").map_or("", |(_, date)| date);
+    let lines: String = headers.iter().flat_map(|(name, value)| [*name, ":", value, "\n"]).collect();
+    let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
+    let hash = hex_digest(format!("{target}\n{lines}\n{names}\n{payload}").as_bytes());
+    let signature = sign_v4(secret, scope, &format!("{ALGORITHM}\n{date}\n{scope}\n{hash}"));
+    format!("{ALGORITHM} Credential={credential}, SignedHeaders={names}, Signature={signature}")
 }
 
 /// Returns the number of replicas that a request needs among three.

@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Method};
 use quorate_config::server::{DynamoDbConfig, ListenerTls};
 use quorate_frontend::audit::AuditOutcome;
-use quorate_frontend::fake_node::{FakeBackend, SECRET, ScriptedReply, TOKEN, sign_v4};
+use quorate_frontend::fake_node::{FakeBackend, SECRET, ScriptedReply, TOKEN, authorize_v4};
 use quorate_frontend::sigv4::{format_date, hex_digest};
 use quorate_frontend::{HttpPeer, Router};
 use quorate_protocol::types::WallTime;
@@ -45,23 +45,16 @@ impl Unsigned {
 
     fn sign(self) -> Request {
         let date = format_date(self.time);
-        let scope = format!("{}/{}/{}/aws4_request", &date[..8], self.region, self.service);
+        let credential = format!("{}/{}/{}/{}/aws4_request", self.key_id, &date[..8], self.region, self.service);
         let request = Request::post("/")
             .header("host", "db")
             .header("content-type", "application/x-amz-json-1.0")
             .header("x-amz-date", &date)
             .header("x-amz-target", format!("DynamoDB_20120810.{}", self.operation));
         let value = |name| request.headers_ref().unwrap().get(name).map_or("", |value| value.to_str().unwrap());
-        let lines: Vec<_> = self.signed_headers.split(';').map(|name| format!("{name}:{}\n", value(name))).collect();
-        let canonical =
-            format!("POST\n/\n\n{}\n{}\n{}", lines.concat(), self.signed_headers, hex_digest(self.body.as_bytes()));
-        let message = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", hex_digest(canonical.as_bytes()));
-        let authorization = format!(
-            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={}, Signature={}",
-            self.key_id,
-            self.signed_headers,
-            sign_v4(self.secret, &scope, &message)
-        );
+        let headers: Vec<_> = self.signed_headers.split(';').map(|name| (name, value(name))).collect();
+        let authorization =
+            authorize_v4(self.secret, &credential, "POST\n/\n", &headers, &hex_digest(self.body.as_bytes()));
         request.header("authorization", authorization).body(self.body.into()).unwrap()
     }
 }
@@ -131,35 +124,26 @@ fn crc32(bytes: &[u8]) -> u32 {
 #[tokio::test]
 async fn invalid_headers_are_rejected_before_the_body_is_read() {
     let node = TestNode::start();
-    let changed = |change: fn(&mut Request)| {
+    let changed = |change: &dyn Fn(&mut Request)| {
         let mut request = list_tables().sign();
         change(&mut request);
         request
     };
+    let without = |name: &str| changed(&|request| drop(request.headers_mut().remove(name)));
+    let twice = |name: &'static str| changed(&|request| assert!(request.headers_mut().append(name, 1.into())));
+    let uri = |uri: &str| changed(&|request| *request.uri_mut() = uri.parse().unwrap());
     let header = |name, value| with_header(list_tables().sign(), name, value);
     let signing = |signed_headers| Unsigned { signed_headers, ..list_tables() }.sign();
     let cases = [
-        (
-            changed(|request| drop(request.headers_mut().remove("authorization"))),
-            400,
-            "#MissingAuthenticationTokenException",
-        ),
-        (changed(|request| drop(request.headers_mut().remove("x-amz-date"))), 400, "'X-Amz-Date' header"),
-        (changed(|request| drop(request.headers_mut().remove("x-amz-target"))), 400, "#UnknownOperationException"),
-        (changed(|request| assert!(request.headers_mut().append("host", 1.into()))), 400, "host must occur once"),
-        (
-            changed(|request| assert!(request.headers_mut().append("x-amz-target", 1.into()))),
-            400,
-            "target must occur once",
-        ),
-        (
-            changed(|request| *request.uri_mut() = "/?X-Amz-Signature=1".parse().unwrap()),
-            400,
-            "query string authentication",
-        ),
-        (changed(|request| *request.uri_mut() = "/?a".parse().unwrap()), 400, "a query string is not supported"),
-        (changed(|request| *request.uri_mut() = "/prefix/".parse().unwrap()), 404, "only POST /"),
-        (changed(|request| *request.method_mut() = Method::PUT), 404, "only POST /"),
+        (without("authorization"), 400, "#MissingAuthenticationTokenException"),
+        (without("x-amz-date"), 400, "'X-Amz-Date' header"),
+        (without("x-amz-target"), 400, "#UnknownOperationException"),
+        (twice("host"), 400, "host must occur once"),
+        (twice("x-amz-target"), 400, "target must occur once"),
+        (uri("/?X-Amz-Signature=1"), 400, "query string authentication"),
+        (uri("/?a"), 400, "a query string is not supported"),
+        (uri("/prefix/"), 404, "only POST /"),
+        (changed(&|request| *request.method_mut() = Method::PUT), 404, "only POST /"),
         (header("content-type", "application/cbor"), 404, "Content-Type must be"),
         (header("content-encoding", "gzip"), 400, "Content-Encoding is not supported"),
         (header("x-amz-security-token", "token"), 400, "session tokens"),

@@ -10,8 +10,8 @@ use quorate_config::memory_plan::BufferKind;
 use quorate_config::server::{ListenerTls, S3Config};
 use quorate_frontend::HttpPeer;
 use quorate_frontend::audit::AuditOutcome;
-use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN, sign_v4, wall_clock};
-use quorate_frontend::sigv4::{ALGORITHM, format_date, hex_digest};
+use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN, authorize_v4, wall_clock};
+use quorate_frontend::sigv4::format_date;
 use quorate_model::objects::{BucketName, ObjectStore};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::FailureCode;
@@ -40,15 +40,12 @@ pub(crate) async fn send_with_headers(
     headers: &[(&str, &str)],
 ) -> Response<String> {
     let date = format_date(to_system_time(s3.backend.now()));
-    let scope = format!("{}/any/s3/aws4_request", &date[..8]);
+    let credential = format!("{TOKEN}/{}/any/s3/aws4_request", &date[..8]);
     let mut headers = [headers, &[("host", "localhost"), ("x-amz-date", &date)]].concat();
     headers.sort_unstable();
-    let lines: String = headers.iter().flat_map(|(name, value)| [*name, ":", value, "\n"]).collect();
-    let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
     let resource = target.split_once('?').map_or(format!("{target}\n"), |(path, name)| format!("{path}\n{name}="));
-    let hash = hex_digest(format!("{method}\n{resource}\n{lines}\n{names}\nUNSIGNED-PAYLOAD").as_bytes());
-    let signature = sign_v4(SECRET, &scope, &format!("{ALGORITHM}\n{date}\n{scope}\n{hash}"));
-    let authorization = format!("{ALGORITHM} Credential={TOKEN}/{scope},SignedHeaders={names},Signature={signature}");
+    let authorization =
+        authorize_v4(SECRET, &credential, &format!("{method}\n{resource}"), &headers, "UNSIGNED-PAYLOAD");
     headers.extend([("authorization", &*authorization), ("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]);
     let request = headers.iter().fold(Request::builder(), |request, (name, value)| request.header(*name, *value));
     route(s3, request.method(method).uri(target).body(body.to_owned()).unwrap()).await

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::http::Request;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quorate_frontend::fake_node::{SECRET, TOKEN, sign_v4, wall_clock};
+use quorate_frontend::fake_node::{SECRET, TOKEN, authorize_v4, sign_v4, wall_clock};
 use quorate_frontend::sigv4::{ALGORITHM, SESSION_TOKEN, format_date, hex_digest};
 use quorate_model::json::format_time;
 use quorate_protocol::types::WallTime;
@@ -78,11 +78,9 @@ impl Signer {
         headers.extend(payload.starts_with("STREAMING").then_some(("x-amz-decoded-content-length", "5")));
         headers.push((SESSION_TOKEN, self.token));
         headers.extend(payload.ends_with("TRAILER").then_some(("x-amz-trailer", "x-amz-checksum-crc32")));
-        let lines: String = headers.iter().flat_map(|(name, value)| [*name, ":", value, "\n"]).collect();
-        let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
-        let hex = self.sign("", &hex_digest(format!("PUT\n{PATH}\n\n{lines}\n{names}\n{payload}").as_bytes()));
-        let Self { key_id, scope, .. } = self;
-        let value = format!("{ALGORITHM} Credential={key_id}/{scope},SignedHeaders={names},Signature={hex}");
+        let credential = format!("{}/{}", self.key_id, self.scope);
+        let value = authorize_v4(self.secret, &credential, &format!("PUT\n{PATH}\n"), &headers, payload);
+        let hex = value.rsplit('=').next().unwrap().to_owned();
         let request = Request::put(PATH).header("authorization", value).header("x-amz-content-sha256", payload);
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         (request.body("hello".to_owned()).unwrap(), hex)
