@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use quorate_model::item_store::ItemStore as _;
-use quorate_protocol::types::Address;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, TestRequester, create_table_request};
+use super::items::cluster;
+use super::write_path::address;
+use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, TestRequester, create_table_request, failure};
 use crate::tables::catalog::{CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, catalog_address, read};
 use crate::tables::{
     CACHE_MAX, TableDefinition, TableId, TableName, abort_restore, begin_restore, finish_restore, list_definitions,
@@ -32,12 +32,6 @@ fn create_request() -> Json {
     create_table_request("things", ("pk", "S"), None)
 }
 
-fn cluster_with_table() -> TestCluster {
-    let cluster = TestCluster::new();
-    cluster.call("CreateTable", create_request()).unwrap();
-    cluster
-}
-
 /// Returns the definition with which `node` would serve a request for an item.
 async fn used(node: &TestNode) -> Result<TableDefinition, Error> {
     Ok((**node.session(&ADMIN).table(&name("things")).await?.definition()).clone())
@@ -51,14 +45,11 @@ pub(super) fn store_entry(cluster: &TestCluster, table: &str, entry: &CatalogEnt
     cluster.state().put(catalog_address(&name(table)), entry.encode());
 }
 
-fn put_item(cluster: &TestCluster, table: &TableDefinition, key: u32) {
-    let address = Address::new(table.storage().as_bytes().clone(), key.to_string().into(), Bytes::new()).unwrap();
-    cluster.state().put(address, "value");
-}
-
-fn count_items(cluster: &TestCluster, table: &TableDefinition) -> usize {
-    let state = cluster.state();
-    state.items.keys().filter(|at| at.table() == table.storage() && !state.get(at).versions.is_empty()).count()
+/// Adds a table like `template` to the catalog, without a request.
+pub(super) fn store_copy(cluster: &TestCluster, template: &TableDefinition, copy: &str) -> TableName {
+    let table = Some(TableDefinition { name: name(copy), ..template.clone() });
+    store_entry(cluster, copy, &CatalogEntry { table, ..CatalogEntry::default() });
+    name(copy)
 }
 
 #[test]
@@ -134,7 +125,7 @@ fn stored_entry_keeps_its_format() {
 
 #[test]
 fn corrupt_entry_fails_its_table_and_backups_but_not_the_listing() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     // An entry under another name would give that name's grants the items of the table.
     store_entry(&cluster, "alias", &entry(&cluster));
     cluster.state().put(catalog_address(&name("garbage")), "garbage");
@@ -148,7 +139,7 @@ fn corrupt_entry_fails_its_table_and_backups_but_not_the_listing() {
 
 #[test]
 fn table_in_use_is_refreshed_ahead_with_the_store_of_the_node() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     cluster.run(used(&cluster.nodes[1])).unwrap();
     cluster.take_requests();
     for _ in 0..100 {
@@ -164,7 +155,7 @@ fn table_in_use_is_refreshed_ahead_with_the_store_of_the_node() {
 
 #[test]
 fn requests_share_one_refresh_and_its_failure() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     cluster.run(used(&cluster.nodes[1])).unwrap();
     for fault in [Fault::Fail(FailureCode::QuorumNotMet), Fault::DelayReply(Duration::from_secs(1))] {
         cluster.advance(millis(250));
@@ -190,7 +181,7 @@ fn absence_is_not_cached_and_is_read_with_the_store_of_the_caller() {
 
 #[test]
 fn newer_version_forces_a_refresh_before_the_lease_ends() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     let session = cluster.nodes[1].session(&ADMIN);
     let mut lease = cluster.run(session.table(&name("things"))).unwrap();
     let newer = TableDefinition { version: 2, ..cluster.definition("things") };
@@ -204,13 +195,10 @@ fn newer_version_forces_a_refresh_before_the_lease_ends() {
 
 #[test]
 fn cache_is_bounded_and_makes_room_once_leases_end() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     let template = cluster.definition("things");
-    let names: Vec<_> = (0..=CACHE_MAX).map(|number| name(&format!("table{number}"))).collect();
-    for name in &names {
-        let table = Some(TableDefinition { name: name.clone(), ..template.clone() });
-        store_entry(&cluster, name.as_str(), &CatalogEntry { table, ..CatalogEntry::default() });
-    }
+    let names: Vec<_> =
+        (0..=CACHE_MAX).map(|number| store_copy(&cluster, &template, &format!("table{number}"))).collect();
     let session = cluster.nodes[0].session(&ADMIN);
     assert!(cluster.run(join_all(names.iter().map(|name| session.table(name)))).iter().all(Result::is_ok));
     assert_eq!(session.database.leases.len(), CACHE_MAX);
@@ -222,7 +210,7 @@ fn cache_is_bounded_and_makes_room_once_leases_end() {
 /// Returns whether another node serves an old definition after the reply to `then`. That request follows `first`, whose
 /// outcome is unknown.
 fn is_stale_after(first: Option<(&str, &Json)>, then: (&str, &Json), bug: Option<InjectedBug>) -> bool {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     cluster.inject_bug(bug);
     cluster.run(used(&cluster.nodes[1])).unwrap();
     cluster.fail_next(RequestKind::Write, if first.is_some() { Fault::LoseReply } else { Fault::DelayReply(LATENCY) });
@@ -272,14 +260,12 @@ fn one_of_concurrent_creations_wins_and_concurrent_changes_all_apply() {
 #[test]
 fn table_that_is_created_again_has_none_of_the_old_items() {
     for is_buggy in [false, true] {
-        let cluster = cluster_with_table();
-        if is_buggy {
-            cluster.nodes[0].database.inject_bug(InjectedBug::ReuseTableId);
-        }
-        put_item(&cluster, &cluster.definition("things"), 1);
+        let cluster = cluster();
+        cluster.inject_bug(is_buggy.then_some(InjectedBug::ReuseTableId));
+        cluster.state().put(address(&cluster), "value");
         cluster.call("DeleteTable", things()).unwrap();
         cluster.call("CreateTable", create_request()).unwrap();
-        assert_eq!(count_items(&cluster, &cluster.definition("things")), usize::from(is_buggy));
+        assert_eq!(cluster.addresses(&cluster.definition("things").id).len(), usize::from(is_buggy));
     }
 }
 
@@ -292,7 +278,7 @@ fn creation_does_not_use_the_quota_that_refreshes_need() {
 
 #[test]
 fn limits_refuse_a_creation_but_never_a_deletion() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     let dropped = |count| vec![TableId::from([1; 16]); count];
     store_entry(&cluster, "things", &CatalogEntry { dropped: dropped(DROPPED_IDS_MAX - 1), ..entry(&cluster) });
     cluster.call("DeleteTable", things()).unwrap();
@@ -303,15 +289,13 @@ fn limits_refuse_a_creation_but_never_a_deletion() {
     cluster.call("CreateTable", request).unwrap();
     let model = cluster.definition("streamed");
     for text in (1..NAMES_MAX).map(|number| format!("table{number}")) {
-        let table = Some(TableDefinition { name: name(&text), ..model.clone() });
-        store_entry(&cluster, &text, &CatalogEntry { table, ..CatalogEntry::default() });
+        store_copy(&cluster, &model, &text);
         if text == format!("table{}", NAMES_MAX / 2) {
             // One tenant has used up its share, and another has not.
-            for (prefix, expected) in [("table", Err(ErrorKind::LimitExceeded)), ("table9999", Ok(()))] {
+            for (prefix, expected) in [("table", Some(ErrorKind::LimitExceeded)), ("table9999", None)] {
                 let request = create_table_request("table9999", ("pk", "S"), None);
                 let tenant = TestRequester { prefix, ..ADMIN };
-                let result = cluster.run(cluster.nodes[0].call_as(&tenant, "CreateTable", request));
-                assert_eq!(result.map(drop).map_err(|error| error.kind), expected);
+                assert_eq!(failure(cluster.call_as(&tenant, "CreateTable", request)), expected);
             }
         }
     }
@@ -324,8 +308,7 @@ fn limits_refuse_a_creation_but_never_a_deletion() {
 
     // The limit also holds for an estimate, give or take its error.
     for text in (0..NAMES_MAX / 20).map(|number| format!("extra{number}")) {
-        let table = Some(TableDefinition { name: name(&text), ..model.clone() });
-        store_entry(&cluster, &text, &CatalogEntry { table, ..CatalogEntry::default() });
+        store_copy(&cluster, &model, &text);
     }
     fail_scans(&cluster, 8, Fault::TimeOut(millis(5_000)));
     assert_eq!(create("streamed").unwrap_err().kind, ErrorKind::LimitExceeded);

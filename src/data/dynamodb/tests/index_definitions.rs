@@ -7,15 +7,14 @@ use futures_util::future::join_all;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::catalog::{entry, store_entry};
-use super::items::with;
+use super::catalog::{entry, store_copy, store_entry};
 use super::tables::{arn, assert_invalid, capacity, describe};
-use super::{ADMIN, Fault, TestCluster, create_table_request};
+use super::{ADMIN, Fault, TestCluster, create_table_request, with};
 use crate::ErrorKind;
 use crate::indexes::{IndexDefinition, IndexStatus};
 use crate::sweeper::Sweeper;
 use crate::tables::catalog::{CatalogEntry, DROPPED_IDS_MAX};
-use crate::tables::{TableDefinition, TableId, TableName, begin_restore, finish_restore};
+use crate::tables::{TableDefinition, TableId, begin_restore, finish_restore};
 
 /// Returns an index whose `keys` are one-letter names, with a slash before those of the sort key.
 fn index(name: &str, keys: &str) -> Json {
@@ -263,11 +262,7 @@ fn large_definitions_take_more_room_in_the_cache() {
     let indexes = many(5, &with(index("", "a"), &projection("INCLUDE", 20)));
     cluster.call("CreateTable", table("psa", &indexes, &[])).unwrap();
     let template = cluster.definition("things");
-    let names: Vec<TableName> = (0..TABLES).map(|number| format!("table{number}").parse().unwrap()).collect();
-    for name in &names {
-        let table = Some(TableDefinition { name: name.clone(), ..template.clone() });
-        store_entry(&cluster, name.as_str(), &CatalogEntry { table, ..CatalogEntry::default() });
-    }
+    let names: Vec<_> = (0..TABLES).map(|number| store_copy(&cluster, &template, &format!("table{number}"))).collect();
     let session = cluster.nodes[0].session(&ADMIN);
     assert!(cluster.run(join_all(names.iter().map(|name| session.table(name)))).iter().all(Result::is_ok));
     assert!((TABLES / 2..TABLES).contains(&session.database.leases.len()));

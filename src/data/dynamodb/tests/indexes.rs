@@ -7,6 +7,7 @@
 //! | `local` | Local | `p` | `l` | Keys only |
 
 use std::collections::BTreeSet;
+use std::ops::Deref;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -19,8 +20,9 @@ use quorate_protocol::version::Version;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::items::with;
-use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestStore, all_pages, create_table_request};
+use super::{
+    ADMIN, Fault, LATENCY, RequestKind, StoreRequest, TestCluster, TestStore, all_pages, create_table_request, with,
+};
 use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
 use crate::indexes::{self, EntryCheck, IndexDefinition, IndexStatus};
 use crate::tables::catalog::{self, CatalogEntry};
@@ -72,9 +74,21 @@ fn read(operation: &str, parameters: &Json) -> Json {
     request
 }
 
+fn is_background_write(request: &StoreRequest) -> bool {
+    request.kind == RequestKind::Write && !request.is_for_caller
+}
+
 fn ids(pages: &[Json]) -> Vec<i64> {
     let items = pages.iter().flat_map(|page| page["Items"].as_array().unwrap());
     items.map(|item| item["s"]["N"].as_str().unwrap().parse().unwrap()).collect()
+}
+
+impl Deref for Things {
+    type Target = TestCluster;
+
+    fn deref(&self) -> &TestCluster {
+        &self.cluster
+    }
 }
 
 impl Things {
@@ -101,7 +115,7 @@ impl Things {
 
     fn with_bug(bug: Option<InjectedBug>) -> Self {
         let things = Self::new();
-        things.cluster.inject_bug(bug);
+        things.inject_bug(bug);
         things
     }
 
@@ -115,11 +129,11 @@ impl Things {
     }
 
     fn put(&self, item: &Json) {
-        self.cluster.call("PutItem", put(item)).unwrap();
+        self.call("PutItem", put(item)).unwrap();
     }
 
     fn read(&self, operation: &str, parameters: &Json) -> Result<Json, Error> {
-        self.cluster.call(operation, read(operation, parameters))
+        self.call(operation, read(operation, parameters))
     }
 
     fn pages(&self, operation: &str, parameters: Json) -> Vec<Json> {
@@ -133,35 +147,33 @@ impl Things {
 
     /// Returns the entries of the index `whole` that are not retired, once the background work has ended.
     fn entries(&self) -> Vec<Address> {
-        self.cluster.advance(SECOND);
-        let state = self.cluster.state();
-        let addresses = state.items.keys().filter(|address| address.table() == self.index().id.storage());
+        self.advance(SECOND);
         let is_lasting = |version: &Version| version.lifetime.expires_at.time().is_none();
-        addresses.filter(|at| state.get(at).versions.iter().any(is_lasting)).cloned().collect()
+        let mut entries = self.addresses(&self.index().id);
+        entries.retain(|entry| self.state().get(entry).versions.iter().any(is_lasting));
+        entries
     }
 
     /// Applies `fault` to the requests of one node and kind in one internal table.
     fn set_fault(&self, node: usize, kind: RequestKind, table: &TableName, fault: Fault) {
         let table = table.as_bytes().clone();
-        self.cluster.set_hook(move |request| {
-            (request.node == node && request.kind == kind && request.table == table).then_some(fault)
-        });
+        self.fail_if(fault, move |request| request.node == node && request.kind == kind && request.table == table);
     }
 
     /// Leaves an entry behind, as a writer does that crashes before it writes its item.
     fn put_only_entry(&self, item: &Json) {
         self.set_fault(0, RequestKind::Write, self.table.storage(), Fault::Fail(FailureCode::NotApplied));
-        self.cluster.call("PutItem", put(item)).unwrap_err();
-        self.cluster.set_hook(|_| None);
+        self.call("PutItem", put(item)).unwrap_err();
+        self.heal();
     }
 
     /// Returns the ranges, the gets and the writes in each of `tables` that `work` causes.
     fn cost(&self, tables: [&TableName; 2], work: impl FnOnce()) -> [[usize; 3]; 2] {
-        self.cluster.advance(3 * SECOND);
-        self.cluster.take_requests();
+        self.advance(3 * SECOND);
+        self.take_requests();
         work();
-        self.cluster.advance(SECOND);
-        let requests = self.cluster.take_requests();
+        self.advance(SECOND);
+        let requests = self.take_requests();
         tables.map(|table| {
             [RequestKind::Range, RequestKind::Get, RequestKind::Write].map(|kind| {
                 requests.iter().filter(|request| request.kind == kind && request.table == table.as_bytes()).count()
@@ -175,16 +187,16 @@ impl Things {
             edit(entry.table.as_mut().unwrap());
             Ok(())
         };
-        catalog::update(&self.cluster.nodes[2].store, &self.table.name, &mut edit).await.unwrap();
+        catalog::update(&self.nodes[2].store, &self.table.name, &mut edit).await.unwrap();
     }
 
     fn lease(&self) -> LeasedTable<TestStore> {
-        self.cluster.run(self.cluster.nodes[0].session(&ADMIN).table(&self.table.name)).unwrap()
+        self.run(self.nodes[0].session(&ADMIN).table(&self.table.name)).unwrap()
     }
 
     fn check_entry(&self, entry: &Address) -> EntryCheck {
-        let reply = self.cluster.state().get(entry);
-        self.cluster.run(indexes::check_entry(&self.lease(), self.index(), entry, &reply)).unwrap()
+        let reply = self.state().get(entry);
+        self.run(indexes::check_entry(&self.lease(), self.index(), entry, &reply)).unwrap()
     }
 }
 
@@ -219,10 +231,8 @@ fn key_conditions_select_and_order_also_keys_that_are_cut() {
             assert!(found.is_sorted_by_key(kept), "{condition}");
             assert_eq!(ids(&things.pages("Query", with(query.clone(), &json!({"Limit": 1})))), found, "{condition}");
             found.reverse();
-            assert_eq!(
-                ids(&things.pages("Query", with(query, &json!({"Limit": 1, "ScanIndexForward": false})))),
-                found
-            );
+            let backward = with(query, &json!({"Limit": 1, "ScanIndexForward": false}));
+            assert_eq!(ids(&things.pages("Query", backward)), found);
             found.sort_unstable();
             let expected: Vec<_> = (0..).zip(&values).filter(|(_, r)| holds(r, &operand)).map(|(id, _)| id).collect();
             assert_eq!(found, expected, "{condition} for {} bytes", operand.len());
@@ -348,7 +358,7 @@ fn invalid_index_key_is_refused_unless_the_item_already_had_it() {
     let things = Things::new();
     let update = |name: &str, value: &Json| {
         let updates = json!({name: {"Value": value}});
-        things.cluster.call("UpdateItem", json!({"TableName": "things", "Key": key(1), "AttributeUpdates": updates}))
+        things.call("UpdateItem", json!({"TableName": "things", "Key": key(1), "AttributeUpdates": updates}))
     };
     for (name, value, message) in [
         ("g", json!({"NULL": true}), "Type mismatch for Index Key g Expected: S Actual: NULL IndexName: whole"),
@@ -358,13 +368,13 @@ fn invalid_index_key_is_refused_unless_the_item_already_had_it() {
         ("g", text(&"g".repeat(2_049)), "Actual Size: 2049 bytes Max Size: 2048 bytes"),
     ] {
         let invalid = with(thing(1, b"r"), &json!({name: value}));
-        for result in [things.cluster.call("PutItem", put(&invalid)), update(name, &value)] {
+        for result in [things.call("PutItem", put(&invalid)), update(name, &value)] {
             assert!(result.as_ref().is_err_and(|error| error.message.contains(message)), "{result:?}");
         }
-        things.cluster.state().put(things.address(1), Envelope::of_image(1, item(&invalid)).encode());
+        things.state().put(things.address(1), Envelope::of_image(1, item(&invalid)).encode());
         update("x", &text("x")).unwrap();
         assert_eq!(things.listed().is_empty(), name != "l", "{name}");
-        things.cluster.state().delete(things.address(1));
+        things.state().delete(things.address(1));
     }
 }
 
@@ -426,8 +436,8 @@ fn large_item_is_not_fetched_while_its_summary_is_current() {
     let index = things.table.indexes.iter().find(|index| index.name.as_str() == "multi").unwrap();
     things.set_fault(0, RequestKind::Get, index.id.storage(), Fault::Fail(FailureCode::NotApplied));
     things.put(&large("old"));
-    things.cluster.advance(SECOND);
-    things.cluster.set_hook(|_| None);
+    things.advance(SECOND);
+    things.heal();
     assert_eq!([cost("old"), cost("old")], [[0, 1, 0], [1, 0, 0]], "a reader adds the summary");
     things.put(&large("new"));
     assert_eq!(cost("new"), [1, 0, 0], "a writer replaces it");
@@ -442,27 +452,24 @@ fn dead_entries_neither_show_nor_shorten_a_page_and_are_removed() {
     for operation in ["Query", "Scan"] {
         let things = Things::new();
         // The deletes of this node are lost.
-        things.cluster.set_hook(|request| {
-            (request.kind == RequestKind::Write && !request.is_for_caller)
-                .then_some(Fault::Fail(FailureCode::NotApplied))
-        });
+        things.fail_if(Fault::Fail(FailureCode::NotApplied), is_background_write);
         for r in [b"a", b"z", b"b", b"z"] {
             (0..20).for_each(|id| things.put(&thing(id, r)));
         }
         for id in 3..20 {
-            things.cluster.call("DeleteItem", json!({"TableName": "things", "Key": key(id)})).unwrap();
+            things.call("DeleteItem", json!({"TableName": "things", "Key": key(id)})).unwrap();
         }
-        things.cluster.advance(REQUEST_TIMEOUT);
+        things.advance(REQUEST_TIMEOUT);
         assert_eq!(things.entries().len(), 80);
         let pages = things.pages(operation, json!({"Limit": 2}));
         assert_eq!(pages.iter().map(|page| page["Count"].clone()).collect::<Vec<_>>(), [2, 1]);
         assert_eq!(BTreeSet::from_iter(ids(&pages)), BTreeSet::from([0, 1, 2]));
-        things.cluster.advance(REQUEST_TIMEOUT);
-        things.cluster.set_hook(|_| None);
+        things.advance(REQUEST_TIMEOUT);
+        things.heal();
         // One page starts only some of the fences.
         for _ in 0..3 {
             things.pages(operation, json!({}));
-            things.cluster.advance(SECOND);
+            things.advance(SECOND);
         }
         assert_eq!(things.entries().len(), 3, "{operation}");
     }
@@ -484,16 +491,14 @@ fn i30_item_that_moves_during_a_page_is_shown_once_at_its_new_place() {
         for (r, id) in &keys {
             things.put(&thing(*id, &[*r]));
         }
-        things.cluster.advance(3 * SECOND);
-        things.cluster.state().are_owners_divided = true;
+        things.advance(3 * SECOND);
+        things.state().are_owners_divided = true;
         let delayed = if delays_entries { things.index().id.storage() } else { things.table.storage() };
         things.set_fault(0, RequestKind::Get, delayed, Fault::DelayRequest(SECOND / 2));
-        let [reader, writer, _] = &things.cluster.nodes;
-        let change = async {
-            things.cluster.sleep(SECOND / 4).await;
-            writer.call("PutItem", put(&thing(3, &[target]))).await.unwrap();
-        };
-        let (page, ()) = things.cluster.run(join(reader.call(operation, read(operation, parameters)), change));
+        let [reader, writer, _] = &things.nodes;
+        let change = things.after(SECOND / 4, writer.call("PutItem", put(&thing(3, &[target]))));
+        let (page, changed) = things.run(join(reader.call(operation, read(operation, parameters)), change));
+        changed.unwrap();
         keys[3].0 = target;
         keys.sort_unstable();
         keys.retain(|(r, _)| *r > 7 || parameters.get("KeyConditionExpression").is_none());
@@ -525,8 +530,8 @@ fn i30_item_that_moves_during_a_page_is_shown_once_at_its_new_place() {
 fn i30_pages_are_complete_while_all_items_keep_moving() {
     let things = Things::new();
     (0..8).for_each(|id| things.put(&thing(id, b"r")));
-    things.cluster.state().are_owners_divided = true;
-    let [reader, writer, _] = &things.cluster.nodes;
+    things.state().are_owners_divided = true;
+    let [reader, writer, _] = &things.nodes;
     let beat = async |id: u8| {
         for beat in 0..=u8::MAX {
             writer.call("PutItem", put(&thing(id.into(), &[beat.wrapping_mul(97) ^ id]))).await.unwrap();
@@ -538,9 +543,8 @@ fn i30_pages_are_complete_while_all_items_keep_moving() {
             assert_eq!((&page["Count"], BTreeSet::from_iter(ids(std::slice::from_ref(&page))).len()), (&json!(8), 8));
         }
     };
-    let first = things
-        .cluster
-        .run(select(pin!(reads), join_all((0..8).map(beat))).map(|first| matches!(first, Either::Left(_))));
+    let first =
+        things.run(select(pin!(reads), join_all((0..8).map(beat))).map(|first| matches!(first, Either::Left(_))));
     assert!(first, "the reads must end before the writes");
 }
 
@@ -553,12 +557,12 @@ fn i27_page_shows_no_later_item_of_a_transaction_without_an_earlier_one() {
         let stalls_installs = case & 1 == 0;
         if case & 2 == 0 {
             (1..=3).for_each(|id: u8| things.put(&thing(id.into(), &[id])));
-            things.cluster.advance(3 * SECOND);
+            things.advance(3 * SECOND);
         }
         let table = things.table.storage().as_bytes().clone();
         let mut reads = 0;
         let mut item_requests = 0;
-        things.cluster.set_hook(move |request| {
+        things.set_hook(move |request| {
             if request.node == 0 {
                 reads += 1;
                 return (reads == 1 + case / 4).then_some(Fault::DelayRequest(SECOND / 4));
@@ -571,16 +575,12 @@ fn i27_page_shows_no_later_item_of_a_transaction_without_an_earlier_one() {
             };
             (request.table == table).then_some(Fault::DelayRequest(delay))
         });
-        let [reader, writer, _] = &things.cluster.nodes;
+        let [reader, writer, _] = &things.nodes;
         let puts =
             [1, 2, 3].map(|id: u8| json!({"Put": put(&with(thing(id.into(), &[id]), &json!({"x": text("x")})))}));
-        let page = async {
-            things.cluster.sleep(SECOND / 20).await;
-            reader.call(operation, request.clone()).await.unwrap()
-        };
-        let (page, _) =
-            things.cluster.run(join(page, writer.call("TransactWriteItems", json!({"TransactItems": puts}))));
-        matches!(page["Items"].as_array().unwrap().iter().filter_map(|item| item.get("x")).count(), 0 | 3)
+        let page = things.after(SECOND / 20, reader.call(operation, request.clone()));
+        let (page, _) = things.run(join(page, writer.call("TransactWriteItems", json!({"TransactItems": puts}))));
+        matches!(page.unwrap()["Items"].as_array().unwrap().iter().filter_map(|item| item.get("x")).count(), 0 | 3)
     };
     let values = json!({":p": text("p")});
     let query = json!({"TableName": "things", "KeyConditionExpression": "p = :p", "ExpressionAttributeValues": values});
@@ -609,13 +609,9 @@ fn stalled_writer_never_names_a_deleted_entry() {
             things.put(&key(1));
         }
         things.set_fault(1, RequestKind::Write, things.table.storage(), Fault::DelayRequest(12 * SECOND));
-        let query = async {
-            things.cluster.sleep(query_at * SECOND).await;
-            things.cluster.nodes[0].call("Query", read("Query", &json!({}))).await.unwrap()
-        };
-        let (written, page) =
-            things.cluster.run(join(things.cluster.nodes[1].call("PutItem", put(&thing(1, b"r"))), query));
-        assert_eq!(page["Count"], 0);
+        let query = things.after(query_at * SECOND, things.nodes[0].call("Query", read("Query", &json!({}))));
+        let (written, page) = things.run(join(things.nodes[1].call("PutItem", put(&thing(1, b"r"))), query));
+        assert_eq!(page.unwrap()["Count"], 0);
         assert_eq!(written.is_ok(), query_at == 1 || bug.is_some(), "only an old entry's writer is fenced");
         assert_eq!(things.listed().len() == usize::from(written.is_ok()), bug.is_none());
         assert_eq!(things.entries().len(), things.listed().len());
@@ -627,7 +623,7 @@ fn changed_revision_of_an_absent_item_does_not_prove_an_entry_dead() {
     for bug in [None, Some(InjectedBug::AbsentNotFenced)] {
         let things = Things::with_bug(bug);
         things.put_only_entry(&thing(1, b"r"));
-        things.cluster.state().delete(things.address(1));
+        things.state().delete(things.address(1));
         assert_eq!(matches!(things.check_entry(&things.entries()[0]), EntryCheck::Undecided), bug.is_none());
     }
 }
@@ -637,11 +633,11 @@ fn entry_that_only_an_intent_names_is_kept() {
     for bug in [None, Some(InjectedBug::IntentNonceNotNamed)] {
         let things = Things::with_bug(bug);
         things.put(&thing(1, b"r"));
-        let stored = things.cluster.run(things.lease().get(&things.address(1))).unwrap().envelope;
+        let stored = things.envelope(&things.address(1)).unwrap();
         let intent = Intent { attempt: Attempt { record: "r".into(), id: 1 }, change: Some(stored.content) };
         let envelope = Envelope { content: Content::default(), pending: Some(Pending::Intent(intent)), ..stored };
-        things.cluster.state().put(things.address(1), envelope.encode());
-        things.cluster.advance(REQUEST_TIMEOUT);
+        things.state().put(things.address(1), envelope.encode());
+        things.advance(REQUEST_TIMEOUT);
         assert_eq!(matches!(things.check_entry(&things.entries()[0]), EntryCheck::Undecided), bug.is_none());
     }
 }
@@ -650,14 +646,12 @@ fn entry_that_only_an_intent_names_is_kept() {
 fn acknowledged_write_is_listed_although_an_old_delete_arrives_late() {
     for bug in [None, Some(InjectedBug::EntryWithoutNonce), Some(InjectedBug::EntryAfterItem)] {
         let things = Things::with_bug(bug);
-        things.cluster.set_hook(|request| {
-            (request.kind == RequestKind::Write && !request.is_for_caller).then_some(Fault::DelayRequest(SECOND / 2))
-        });
+        things.fail_if(Fault::DelayRequest(SECOND / 2), is_background_write);
         for r in [b"a", b"b", b"a"] {
             things.put(&thing(1, r));
         }
         let at_once = things.listed();
-        things.cluster.advance(SECOND);
+        things.advance(SECOND);
         assert_eq!(at_once == [1] && things.listed() == [1], bug.is_none(), "{bug:?}");
     }
 }
@@ -673,9 +667,9 @@ fn failed_write_of_an_entry_reports_that_nothing_was_applied() {
     ] {
         let things = Things::new();
         things.set_fault(0, RequestKind::Write, things.index().id.storage(), fault);
-        assert_eq!(things.cluster.call("PutItem", put(&listed_everywhere())).unwrap_err().kind, kind, "{fault:?}");
-        things.cluster.advance(REQUEST_TIMEOUT);
-        assert!(things.cluster.state().get(&things.address(1)).versions.is_empty());
+        assert_eq!(things.call("PutItem", put(&listed_everywhere())).unwrap_err().kind, kind, "{fault:?}");
+        things.advance(REQUEST_TIMEOUT);
+        assert!(things.state().get(&things.address(1)).versions.is_empty());
         assert!(things.listed().is_empty());
     }
 }
@@ -683,20 +677,18 @@ fn failed_write_of_an_entry_reports_that_nothing_was_applied() {
 #[test]
 fn concurrent_writers_and_refused_deletes_leave_no_dead_entries() {
     let things = Things::new();
-    let mut deletes = 0;
-    things.cluster.set_hook(move |request| {
-        let is_delete = request.kind == RequestKind::Write && !request.is_for_caller;
-        deletes += usize::from(is_delete);
-        (is_delete && deletes <= 50).then_some(Fault::Fail(FailureCode::Overloaded))
+    let mut deletes = 1..;
+    things.fail_if(Fault::Fail(FailureCode::Overloaded), move |request| {
+        is_background_write(request) && deletes.next() <= Some(50)
     });
-    let writers = (0..3).zip(&things.cluster.nodes).flat_map(|(r, node)| {
+    let writers = (0..3).zip(&things.nodes).flat_map(|(r, node)| {
         (0..20).map(move |id| async move {
             for round in 0..3 {
                 node.call("PutItem", put(&thing(id, &[r, round]))).await.unwrap();
             }
         })
     });
-    things.cluster.run(join_all(writers));
+    things.run(join_all(writers));
     assert_eq!(things.entries().len(), 20);
     assert_eq!(things.listed().len(), 20);
 }
@@ -707,31 +699,31 @@ fn corrupt_entry_or_item_fails_a_read_until_it_is_repaired() {
     things.put(&thing(1, b"r"));
     let address = things.address(1);
     let entry = things.entries().remove(0);
-    let stored = things.cluster.run(things.lease().get(&address)).unwrap();
-    let restore = || things.cluster.run(indexes::restore_entries(&things.lease(), &address, &stored)).unwrap();
+    let stored = things.run(things.lease().get(&address)).unwrap();
+    let restore = || things.run(indexes::restore_entries(&things.lease(), &address, &stored)).unwrap();
     let error = || things.read("Query", &json!({})).unwrap_err().message;
     assert_eq!(restore(), 0);
     for repairer in ["reader", "check of the entry", "check of the item"] {
-        things.cluster.state().put(entry.clone(), "corrupt");
+        things.state().put(entry.clone(), "corrupt");
         match repairer {
             "reader" => assert!(error().contains("run `quorate dynamodb verify things`")),
             "check of the entry" => assert!(matches!(things.check_entry(&entry), EntryCheck::Undecided)),
             _ => assert_eq!(restore(), 1),
         }
-        things.cluster.advance(SECOND);
+        things.advance(SECOND);
         assert_eq!(things.listed(), [1], "{repairer}");
     }
     let without_item = things.index().key_of(&item(&thing(2, b"r"))).unwrap();
-    things.cluster.state().put(without_item.entry_address(things.index(), &things.address(2), 0), "corrupt");
+    things.state().put(without_item.entry_address(things.index(), &things.address(2), 0), "corrupt");
     assert!(error().contains("cannot decode an entry"));
     assert_eq!(things.entries(), std::slice::from_ref(&entry));
     assert!(matches!(things.check_entry(&entry), EntryCheck::Live { bytes: 9 }));
 
-    things.cluster.state().put(address.clone(), "corrupt");
+    things.state().put(address.clone(), "corrupt");
     assert!(error().contains("send an unconditional DeleteItem"));
     assert!(matches!(things.check_entry(&entry), EntryCheck::Undecided));
-    things.cluster.call("DeleteItem", json!({"TableName": "things", "Key": key(1)})).unwrap();
-    things.cluster.advance(REQUEST_TIMEOUT);
+    things.call("DeleteItem", json!({"TableName": "things", "Key": key(1)})).unwrap();
+    things.advance(REQUEST_TIMEOUT);
     assert!(things.listed().is_empty() && things.entries().is_empty());
     assert_eq!(restore(), 0, "the item no longer names the entry");
 }
@@ -740,7 +732,7 @@ fn corrupt_entry_or_item_fails_a_read_until_it_is_repaired() {
 fn index_is_read_as_soon_as_it_is_active_and_not_once_it_is_replaced() {
     let things = Things::new();
     let set_status = |status| {
-        things.cluster.run(things.edit(|table| table.indexes.iter_mut().for_each(|index| index.status = status)));
+        things.run(things.edit(|table| table.indexes.iter_mut().for_each(|index| index.status = status)));
     };
     set_status(IndexStatus::Creating);
     things.put(&thing(1, b"r"));
@@ -750,37 +742,32 @@ fn index_is_read_as_soon_as_it_is_active_and_not_once_it_is_replaced() {
     assert_eq!(things.listed(), [1]);
 
     things.set_fault(0, RequestKind::Range, things.index().id.storage(), Fault::DelayRequest(SECOND));
-    let replace = async {
-        things.cluster.sleep(10 * LATENCY).await;
-        things.edit(|table| table.indexes.iter_mut().for_each(|index| index.id = [7; 16].into())).await;
-    };
-    let (page, ()) =
-        things.cluster.run(join(things.cluster.nodes[0].call("Query", read("Query", &json!({}))), replace));
+    let replace = things.edit(|table| table.indexes.iter_mut().for_each(|index| index.id = [7; 16].into()));
+    let replace = things.after(10 * LATENCY, replace);
+    let (page, ()) = things.run(join(things.nodes[0].call("Query", read("Query", &json!({}))), replace));
     assert_eq!(page.unwrap_err().message, "The table does not have the specified index: whole");
 }
 
 #[test]
 fn delete_on_a_full_disk_names_the_new_index_and_succeeds_once_it_is_deleted() {
     let things = Things::new();
-    let cluster = &things.cluster;
     things.put(&thing(1, b"r"));
     // With another ID, the index lacks the item's entry.
-    cluster.run(things.edit(|table| {
+    things.run(things.edit(|table| {
         let index = table.indexes.iter_mut().find(|index| index.name == "whole").unwrap();
         index.id = [7; 16].into();
         index.status = IndexStatus::Creating;
     }));
-    cluster.advance(SECOND);
-    cluster.set_hook(|request| {
-        let is_refused = request.value_bytes > 0 && request.table != DYNAMODB_CATALOG_TABLE;
-        is_refused.then_some(Fault::Fail(FailureCode::DiskFull))
+    things.advance(SECOND);
+    things.fail_if(Fault::Fail(FailureCode::DiskFull), |request| {
+        request.value_bytes > 0 && request.table != DYNAMODB_CATALOG_TABLE
     });
-    let delete = || cluster.call("DeleteItem", json!({"TableName": "things", "Key": key(1)}));
+    let delete = || things.call("DeleteItem", json!({"TableName": "things", "Key": key(1)}));
     let error = delete().unwrap_err();
     assert!(error.kind == ErrorKind::InsufficientStorage && error.message.contains("new index whole"), "{error}");
     let updates = json!([{"Delete": {"IndexName": "whole"}}]);
-    cluster.call("UpdateTable", json!({"TableName": "things", "GlobalSecondaryIndexUpdates": updates})).unwrap();
-    cluster.advance(SECOND);
+    things.call("UpdateTable", json!({"TableName": "things", "GlobalSecondaryIndexUpdates": updates})).unwrap();
+    things.advance(SECOND);
     delete().unwrap();
 }
 
@@ -807,7 +794,7 @@ fn consumed_capacity_follows_the_copies_that_aws_would_keep() {
         ("Scan", read("Scan", &fetch), "INDEXES", "3.0 2.0 - - 1.0"),
         ("BatchWriteItem", batch, "INDEXES", "14.0 6.0 6.0 1.0 1.0"),
     ] {
-        let response = things.cluster.call(operation, with(request, &json!({"ReturnConsumedCapacity": mode}))).unwrap();
+        let response = things.call(operation, with(request, &json!({"ReturnConsumedCapacity": mode}))).unwrap();
         let consumed = &response["ConsumedCapacity"];
         assert_eq!(units(consumed.get(0).unwrap_or(consumed)), expected, "{operation}");
     }
@@ -816,9 +803,9 @@ fn consumed_capacity_follows_the_copies_that_aws_would_keep() {
 #[test]
 fn only_tables_with_a_local_index_report_item_collections() {
     let things = Things::new();
-    things.cluster.create_table("plain", ("p", "S"), Some(("s", "N")));
+    things.create_table("plain", ("p", "S"), Some(("s", "N")));
     let metrics = |operation, request| {
-        let response = things.cluster.call(operation, with(request, &json!({"ReturnItemCollectionMetrics": "SIZE"})));
+        let response = things.call(operation, with(request, &json!({"ReturnItemCollectionMetrics": "SIZE"})));
         response.unwrap()["ItemCollectionMetrics"].to_string()
     };
     let expected = r#"{"ItemCollectionKey":{"p":{"S":"p"}},"SizeEstimateRangeGB":[0.0,1.0]}"#;
@@ -827,5 +814,5 @@ fn only_tables_with_a_local_index_report_item_collections() {
     let writes = [1, 2].map(|id| json!({"PutRequest": {"Item": key(id)}}));
     let batch = json!({"RequestItems": {"things": writes, "plain": writes}});
     assert_eq!(metrics("BatchWriteItem", batch), format!(r#"{{"things":[{expected}]}}"#));
-    assert_eq!(things.cluster.call("PutItem", put(&key(1))).unwrap(), json!({}));
+    assert_eq!(things.call("PutItem", put(&key(1))).unwrap(), json!({}));
 }

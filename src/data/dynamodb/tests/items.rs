@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use serde_json::{Value as Json, json};
 
-use super::{ACCOUNT, LATENCY, REGION, TestCluster};
+use super::{ACCOUNT, LATENCY, REGION, TestCluster, with};
 use crate::ErrorKind;
 
 pub(super) fn cluster() -> TestCluster {
@@ -15,12 +15,6 @@ pub(super) fn cluster() -> TestCluster {
 
 pub(super) fn key(name: impl Display) -> Json {
     json!({"pk": {"S": format!("{name}")}})
-}
-
-/// Returns `object` with the members of `more`.
-pub(super) fn with(mut object: Json, more: &Json) -> Json {
-    object.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-    object
 }
 
 /// Returns an item that takes `bytes` bytes by AWS's formula.

@@ -22,11 +22,13 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use quorate_protocol::access::AccessLevel;
+use quorate_protocol::types::Address;
 use serde_json::{Value as Json, json};
 
 pub(crate) use self::store::{Fault, LATENCY, RequestKind, StoreRequest, TestStore};
 use self::store::{Shared, State};
-use crate::tables::{TableDefinition, TableName, read_definition};
+use crate::envelope::Envelope;
+use crate::tables::{TableDefinition, TableId, TableName, read_definition};
 use crate::{
     Database, Error, ErrorKind, InjectedBug, Invocation, Operation, Requester, ResponseQuota, Session, StorageQuota,
 };
@@ -122,7 +124,7 @@ pub(crate) struct TestCluster {
 
 impl TestCluster {
     pub(crate) fn new() -> Self {
-        let shared = Shared::new();
+        let shared = Arc::default();
         let node = |index| TestNode { database: Database::new(REGION, ACCOUNT), store: TestStore::new(&shared, index) };
         Self { nodes: [0, 1, 2].map(node), shared }
     }
@@ -161,9 +163,31 @@ impl TestCluster {
         self.shared.sleep(duration).await;
     }
 
+    /// Runs `future` once `delay` has passed.
+    pub(crate) async fn after<T>(&self, delay: Duration, future: impl Future<Output = T>) -> T {
+        self.sleep(delay).await;
+        future.await
+    }
+
     /// Lets `hook` decide the fate of each later request to the store. It must not use the cluster.
     pub(crate) fn set_hook(&self, hook: impl FnMut(&StoreRequest) -> Option<Fault> + Send + 'static) {
-        self.state().hook = Box::new(hook);
+        self.state().hook = Some(Box::new(hook));
+    }
+
+    /// Applies `fault` to the later requests that `is_chosen` accepts.
+    pub(crate) fn fail_if(&self, fault: Fault, mut is_chosen: impl FnMut(&StoreRequest) -> bool + Send + 'static) {
+        self.set_hook(move |request| is_chosen(request).then_some(fault));
+    }
+
+    /// Applies `fault` to the later requests of this kind in the internal table `id`.
+    pub(crate) fn fail_in(&self, id: &TableId, kind: RequestKind, fault: Fault) {
+        let table = id.storage().as_bytes().clone();
+        self.fail_if(fault, move |request| request.kind == kind && request.table == table);
+    }
+
+    /// Ends all faults.
+    pub(crate) fn heal(&self) {
+        self.state().hook = None;
     }
 
     /// Applies `fault` to the next request of this kind only.
@@ -174,7 +198,7 @@ impl TestCluster {
 
     /// Applies `fault` to all later requests of this kind.
     pub(crate) fn fail_all(&self, kind: RequestKind, fault: Fault) {
-        self.set_hook(move |request| (request.kind == kind).then_some(fault));
+        self.fail_if(fault, move |request| request.kind == kind);
     }
 
     /// Injects a bug into all nodes, if there is one.
@@ -191,7 +215,28 @@ impl TestCluster {
 
     /// Sends a request to the first node as [`ADMIN`], and waits for the response.
     pub(crate) fn call(&self, operation: &str, body: Json) -> Result<Json, Error> {
-        self.run(self.nodes[0].call(operation, body))
+        self.call_as(&ADMIN, operation, body)
+    }
+
+    pub(crate) fn call_as(&self, requester: &dyn Requester, operation: &str, body: Json) -> Result<Json, Error> {
+        self.run(self.nodes[0].call_as(requester, operation, body))
+    }
+
+    /// Like [`Self::call`], through another node.
+    pub(crate) fn call_at(&self, node: usize, operation: &str, body: Json) -> Result<Json, Error> {
+        self.run(self.nodes[node].call(operation, body))
+    }
+
+    /// Returns the items of the internal table `id` that have a value.
+    pub(crate) fn addresses(&self, id: &TableId) -> Vec<Address> {
+        let state = self.state();
+        let is_live = |at: &&Address| at.table() == id.storage() && !state.get(at).versions.is_empty();
+        state.items.keys().filter(is_live).cloned().collect()
+    }
+
+    /// Returns the envelope that is stored at `address`, if there is one.
+    pub(crate) fn envelope(&self, address: &Address) -> Option<Envelope> {
+        self.state().get(address).versions.first().map(|version| Envelope::decode(&version.value).unwrap())
     }
 
     /// Creates an on-demand table. Each key is given by its name and type.
@@ -209,6 +254,17 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         self.shared.drop_tasks();
     }
+}
+
+/// Returns `object` with the members of `more`.
+pub(crate) fn with(mut object: Json, more: &Json) -> Json {
+    object.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    object
+}
+
+/// Returns the kind of the error, if there is one.
+pub(crate) fn failure<T>(result: Result<T, Error>) -> Option<ErrorKind> {
+    result.err().map(|error| error.kind)
 }
 
 /// Returns the body of a `CreateTable` for an on-demand table.

@@ -10,7 +10,7 @@ use quorate_protocol::types::Address;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::{Fault, LATENCY, RequestKind, TestCluster, all_pages};
+use super::{Fault, LATENCY, RequestKind, TestCluster, all_pages, with};
 use crate::envelope::Envelope;
 use crate::tables::TableDefinition;
 use crate::value::tests::item;
@@ -27,6 +27,14 @@ impl Things {
         let cluster = TestCluster::new();
         cluster.create_table("things", ("p", "S"), sort_type.map(|kind| ("s", kind)));
         Self { table: cluster.definition("things"), cluster }
+    }
+
+    /// Like [`Self::numbered`], with an attribute `x` of `bytes` bytes in each item.
+    fn padded(count: usize, bytes: usize) -> Self {
+        let things = Self::new(Some("N"));
+        let padding = json!({"x": {"S": "a".repeat(bytes)}});
+        (0..count).for_each(|number| things.put(&with(key("a", number), &padding)));
+        things
     }
 
     /// Creates a table with the items `0..count` under the partition key `a`.
@@ -51,7 +59,7 @@ impl Things {
     }
 
     /// Sends a request. A query is for the partition key `a` unless it says otherwise.
-    fn call(&self, operation: &str, parameters: &Json) -> Result<Json, Error> {
+    fn read(&self, operation: &str, parameters: &Json) -> Result<Json, Error> {
         let mut request = parameters.clone();
         request["TableName"] = "things".into();
         if operation == "Query"
@@ -64,7 +72,7 @@ impl Things {
     }
 
     fn pages(&self, operation: &str, parameters: Json) -> Vec<Json> {
-        all_pages(parameters, |parameters| self.call(operation, parameters))
+        all_pages(parameters, |parameters| self.read(operation, parameters))
     }
 
     fn items(&self, operation: &str, parameters: Json) -> Vec<Json> {
@@ -159,7 +167,7 @@ fn number_keys_are_ordered_by_their_exact_values() {
 #[test]
 fn writes_during_a_page_cause_few_rereads() {
     let things = Things::numbered(2_000);
-    things.call("PutItem", &json!({"Item": key("a", 2_000)})).unwrap();
+    things.read("PutItem", &json!({"Item": key("a", 2_000)})).unwrap();
     let writer = async {
         for number in (1_900..2_000).rev() {
             things.put(&json!({"p": {"S": "a"}, "s": {"N": number.to_string()}, "is_new": {"BOOL": true}}));
@@ -183,17 +191,15 @@ fn query_of_a_table_without_a_sort_key_has_no_cursor() {
     things.put(&key);
     assert_eq!(counts(&things.pages("Query", json!({"Limit": 1}))), [1]);
     assert_eq!(counts(&things.pages("Scan", json!({"Limit": 1}))), [1, 0]);
-    assert_eq!(things.call("Query", &json!({"ExclusiveStartKey": key})).unwrap_err().kind, ErrorKind::Validation);
+    assert_eq!(things.read("Query", &json!({"ExclusiveStartKey": key})).unwrap_err().kind, ErrorKind::Validation);
 }
 
 #[test]
 fn limit_and_capacity_count_items_before_the_filter_and_the_projection() {
     let things = Things::new(Some("N"));
     for number in 0..4 {
-        let mut image = key("a", number);
-        image["odd"] = json!({"BOOL": number % 2 == 1});
-        image["padding"] = json!({"S": "x".repeat(3_000)});
-        things.put(&image);
+        let more = json!({"odd": {"BOOL": number % 2 == 1}, "padding": {"S": "x".repeat(3_000)}});
+        things.put(&with(key("a", number), &more));
     }
     let legacy_filter = json!({"odd": {"ComparisonOperator": "EQ", "AttributeValueList": [{"BOOL": true}]}});
     let key_conditions = json!({"p": {"ComparisonOperator": "EQ", "AttributeValueList": [{"S": "a"}]}});
@@ -218,9 +224,9 @@ fn limit_and_capacity_count_items_before_the_filter_and_the_projection() {
             "LastEvaluatedKey": key("a", 2),
             "ConsumedCapacity": {"TableName": "things", "CapacityUnits": 1.5},
         });
-        assert_eq!(things.call(operation, &request).unwrap(), expected, "{request}");
+        assert_eq!(things.read(operation, &request).unwrap(), expected, "{request}");
         let request = json!({"Select": "COUNT", "ConsistentRead": true, "ReturnConsumedCapacity": "TOTAL"});
-        let page = things.call(operation, &request).unwrap();
+        let page = things.read(operation, &request).unwrap();
         assert_eq!((page.get("Items"), page["Count"].as_u64()), (None, Some(4)));
         assert_eq!(page["ConsumedCapacity"]["CapacityUnits"].as_f64(), Some(3.0));
     }
@@ -252,6 +258,7 @@ fn invalid_requests_get_the_errors_of_aws() {
             "ExclusiveStartKey": start,
         })
     };
+    let other_segment = json!({"Segment": 0, "TotalSegments": 1_000_000, "ExclusiveStartKey": key("a", 0)});
     let one = [
         ("Query", json!({"KeyConditionExpression": null}), "Either the KeyConditions or KeyConditionExpression"),
         ("Query", json!({"ExclusiveStartKey": key("b", 1)}), "outside query boundaries"),
@@ -264,17 +271,13 @@ fn invalid_requests_get_the_errors_of_aws() {
         ("Scan", json!({"Segment": 5, "TotalSegments": 5}), "must be less than parameter TotalSegments"),
         ("Scan", json!({"Segment": -1, "TotalSegments": 5}), "greater than or equal to 0"),
         ("Scan", json!({"Segment": 0, "TotalSegments": 1_000_001}), "less than or equal to 1000000"),
-        (
-            "Scan",
-            json!({"Segment": 0, "TotalSegments": 1_000_000, "ExclusiveStartKey": key("a", 0)}),
-            "correct Segment",
-        ),
+        ("Scan", other_segment, "correct Segment"),
     ];
     let both = both
         .into_iter()
         .flat_map(|(request, text)| ["Query", "Scan"].map(|operation| (operation, request.clone(), text)));
     for (operation, request, text) in both.chain(one) {
-        let error = things.call(operation, &request).unwrap_err();
+        let error = things.read(operation, &request).unwrap_err();
         assert!(error.kind == ErrorKind::Validation && error.message.contains(text), "{operation} {request}: {error}");
     }
     assert_eq!(things.take_costs(), [0; 3]);
@@ -282,32 +285,22 @@ fn invalid_requests_get_the_errors_of_aws() {
 
 #[test]
 fn large_items_end_a_page_at_one_megabyte_and_are_not_read_ahead() {
-    let things = Things::new(Some("N"));
-    for number in 0..7 {
-        let mut image = key("a", number);
-        image["padding"] = json!({"S": "x".repeat(400_000)});
-        things.put(&image);
-    }
+    let things = Things::padded(7, 400_000);
     for (operation, gets) in [("Query", 0), ("Scan", 1)] {
         assert_eq!(counts(&things.pages(operation, json!({"Select": "COUNT"}))), [3, 3, 1]);
         assert_eq!(things.take_costs()[..2], [7 * gets, 3 - 3 * gets]);
-        things.call(operation, &json!({"Limit": 1, "Select": "COUNT"})).unwrap();
+        things.read(operation, &json!({"Limit": 1, "Select": "COUNT"})).unwrap();
         assert_eq!(things.take_costs()[..2], [gets, 1 - gets]);
     }
 }
 
 #[test]
 fn disputed_items_of_a_query_are_read_concurrently_until_the_page_is_full() {
-    let things = Things::new(Some("N"));
-    for number in 0..60 {
-        let mut image = key("a", number);
-        image["padding"] = json!({"S": "x".repeat(100_000)});
-        things.put(&image);
-    }
+    let things = Things::padded(60, 100_000);
     things.delete(&key("a", 1));
     things.cluster.state().are_owners_divided = true;
     let start = things.cluster.elapsed();
-    assert_eq!(things.call("Query", &json!({"Select": "COUNT"})).unwrap()["LastEvaluatedKey"], key("a", 11));
+    assert_eq!(things.read("Query", &json!({"Select": "COUNT"})).unwrap()["LastEvaluatedKey"], key("a", 11));
     assert!(things.cluster.elapsed() <= start + 8 * LATENCY);
     assert!(things.take_costs()[0] <= 32);
     let request = json!({"Select": "COUNT", "ScanIndexForward": false});
@@ -343,7 +336,7 @@ fn slow_page_does_not_end_among_deleted_items() {
         things.cluster.state().are_owners_divided = are_owners_divided;
         things.slow_down(Duration::from_millis(500));
         for operation in ["Query", "Scan"] {
-            let page = things.call(operation, &json!({"Limit": 2})).unwrap();
+            let page = things.read(operation, &json!({"Limit": 2})).unwrap();
             assert_eq!(items_of(&[page]), [key("a", 0), key("a", 99)], "{operation}");
         }
     }
@@ -353,7 +346,7 @@ fn slow_page_does_not_end_among_deleted_items() {
 fn scan_of_too_many_live_items_ends_before_its_request_times_out() {
     let things = Things::numbered(1_300);
     things.slow_down(Duration::from_millis(210));
-    let page = things.call("Scan", &json!({"Select": "COUNT"})).unwrap();
+    let page = things.read("Scan", &json!({"Select": "COUNT"})).unwrap();
     assert!(page["Count"].as_u64() >= Some(1_000) && page["LastEvaluatedKey"].is_object(), "{page}");
 }
 
@@ -371,7 +364,7 @@ fn segments_divide_a_table_and_are_stable_while_their_pages_are_deleted() {
             let expected = things.items("Scan", request.clone());
             assert!(expected.len() <= 4 * keys.len() / total + 6, "segment {segment} of {total} is too large");
             for expected in expected.chunks(3) {
-                let page = things.call("Scan", &request).unwrap();
+                let page = things.read("Scan", &request).unwrap();
                 assert_eq!(page["Items"], json!(expected));
                 for key in expected {
                     assert!(unseen.remove(&key.to_string()));
@@ -410,14 +403,14 @@ fn scan_of_a_small_table_lists_several_partitions_at_a_time_and_no_other_table()
 #[test]
 fn failed_read_fails_the_page_instead_of_shortening_it() {
     let things = Things::numbered(3);
-    things.call("Scan", &json!({})).unwrap();
+    things.read("Scan", &json!({})).unwrap();
     for (operation, kind) in [("Query", RequestKind::Range), ("Scan", RequestKind::Scan), ("Scan", RequestKind::Get)] {
         things.cluster.fail_next(kind, Fault::Fail(FailureCode::QuorumNotMet));
-        assert_eq!(things.call(operation, &json!({})).unwrap_err().kind, ErrorKind::ServiceUnavailable);
+        assert_eq!(things.read(operation, &json!({})).unwrap_err().kind, ErrorKind::ServiceUnavailable);
     }
     things.cluster.state().put(things.address(&key("a", 1)), "not an envelope");
     for operation in ["Query", "Scan"] {
-        assert_eq!(things.call(operation, &json!({})).unwrap_err().kind, ErrorKind::InternalServerError);
+        assert_eq!(things.read(operation, &json!({})).unwrap_err().kind, ErrorKind::InternalServerError);
     }
 }
 
@@ -426,12 +419,10 @@ fn page_fails_if_its_table_is_deleted_while_it_is_read() {
     let things = Things::numbered(3);
     things.slow_down(Duration::from_secs(1));
     let [reader, admin, _] = &things.cluster.nodes;
-    let delete = async {
-        things.cluster.sleep(Duration::from_millis(100)).await;
-        admin.call("DeleteTable", json!({"TableName": "things"})).await.unwrap();
-    };
+    let delete =
+        things.cluster.after(Duration::from_millis(100), admin.call("DeleteTable", json!({"TableName": "things"})));
     let scan = reader.call("Scan", json!({"TableName": "things"}));
-    let (page, ()) = things.cluster.run(futures_util::future::join(scan, delete));
+    let (page, _) = things.cluster.run(join(scan, delete));
     assert_eq!(page.unwrap_err().kind, ErrorKind::ResourceNotFound);
 }
 
@@ -439,11 +430,11 @@ fn page_fails_if_its_table_is_deleted_while_it_is_read() {
 fn expensive_filter_pauses_a_page_instead_of_shortening_it() {
     let things = Things::numbered(40);
     let large = json!({":v": {"S": "a".repeat(1 << 20)}});
-    things.call("Query", &json!({})).unwrap();
+    things.read("Query", &json!({})).unwrap();
     let filters = ["contains(x, :v)", "contains(:v, x)", "NOT :v IN (x, y) OR x = y"];
     let times = filters.map(|filter| {
         let start = things.cluster.elapsed();
-        let page = things.call("Query", &json!({"FilterExpression": filter, "ExpressionAttributeValues": large}));
+        let page = things.read("Query", &json!({"FilterExpression": filter, "ExpressionAttributeValues": large}));
         assert_eq!(page.unwrap()["ScannedCount"], 40, "{filter}");
         things.cluster.elapsed().saturating_sub(start)
     });
@@ -452,16 +443,11 @@ fn expensive_filter_pauses_a_page_instead_of_shortening_it() {
 
 #[test]
 fn filter_that_searches_each_item_many_times_pauses_the_page() {
-    let things = Things::new(Some("N"));
-    for number in 0..4 {
-        let mut image = key("a", number);
-        image["x"] = json!({"S": "a".repeat(200_000)});
-        things.put(&image);
-    }
-    things.call("Query", &json!({})).unwrap();
+    let things = Things::padded(4, 200_000);
+    things.read("Query", &json!({})).unwrap();
     for (term, count, pauses) in [("contains(x, y)", 10, 0), ("contains(x, y)", 100, 1), ("size(y) = z", 100, 1)] {
         let start = things.cluster.elapsed();
-        let page = things.call("Query", &json!({"FilterExpression": vec![term; count].join(" OR ")})).unwrap();
+        let page = things.read("Query", &json!({"FilterExpression": vec![term; count].join(" OR ")})).unwrap();
         assert_eq!(page["ScannedCount"], 4);
         assert_eq!(things.cluster.elapsed(), start + (2 + pauses) * LATENCY, "{count} times {term}");
     }

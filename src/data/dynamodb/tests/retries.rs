@@ -10,9 +10,9 @@ use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::items::{cluster, get, key, key_request, put_request, sized_item, with};
+use super::items::{cluster, get, key, key_request, put_request, sized_item};
 use super::write_path::{address, count_writes, counter, create_request, increment};
-use super::{ADMIN, Fault, RequestKind, TestCluster, TestRequester};
+use super::{ADMIN, Fault, RequestKind, TestCluster, TestRequester, with};
 use crate::envelope::Envelope;
 use crate::tables::TableName;
 use crate::{Error, ErrorKind, InjectedBug, Invocation, Receipts, StorageQuota, sweeper};
@@ -65,8 +65,7 @@ fn add_others(cluster: &TestCluster, batches: usize, width: usize) {
 }
 
 fn stored(cluster: &TestCluster) -> Option<Envelope> {
-    let address = address(cluster);
-    cluster.state().get(&address).versions.first().map(|version| Envelope::decode(&version.value).unwrap())
+    cluster.envelope(&address(cluster))
 }
 
 #[test]
@@ -75,7 +74,7 @@ fn i40_either_attempt_gets_the_answer_of_the_other_after_many_writes_or_a_delete
         for (batches, is_deleted) in [(0, false), (140, false), (0, true), (70, true)] {
             let cluster = cluster();
             let signed_at = now(&cluster);
-            let answer = cluster.run(cluster.nodes[0].call_as(&sdk(1, early, signed_at), "UpdateItem", increment()));
+            let answer = cluster.call_as(&sdk(1, early, signed_at), "UpdateItem", increment());
             cluster.advance(Duration::from_mins(5));
             add_others(&cluster, batches, 1);
             if is_deleted {
@@ -106,9 +105,7 @@ fn attempts_in_one_batch_count_once() {
 fn retried_delete_returns_the_old_item_and_spares_a_new_one() {
     for bug in [None, Some(InjectedBug::DeleteDropsReceipts)] {
         let cluster = cluster();
-        if let Some(bug) = bug {
-            cluster.nodes[1].database.inject_bug(bug);
-        }
+        cluster.inject_bug(bug);
         let old = sized_item("a", 5_000);
         let options = json!({"ConditionExpression": "attribute_exists(pk)", "ReturnValues": "ALL_OLD"});
         let delete = |attempt| send(&cluster, 1, attempt, "DeleteItem", with(key_request("a"), &options));
@@ -127,9 +124,7 @@ fn repeat_without_an_effect_keeps_a_late_first_attempt_from_having_one() {
     for bug in [None, Some(InjectedBug::RepeatWithoutReceipt)] {
         for (operation, request) in [("PutItem", create_request()), ("UpdateItem", increment())] {
             let cluster = cluster();
-            if let Some(bug) = bug {
-                cluster.nodes[1].database.inject_bug(bug);
-            }
+            cluster.inject_bug(bug);
             cluster.call("PutItem", text.clone()).unwrap();
             let error = send(&cluster, 1, Repeat, operation, request.clone()).unwrap_err();
             cluster.call("DeleteItem", key_request("a")).unwrap();
@@ -203,8 +198,8 @@ fn batch_that_exceeds_a_quota_in_part_gets_the_same_answer_again() {
     let puts = [key("a"), sized_item("b", 5_000)].map(|item| json!({"PutRequest": {"Item": item}}));
     for attempt in [First, Repeat] {
         let caller = TestRequester { storage_quota: Some(Arc::new(SmallWritesOnly)), ..sdk(1, attempt, now(&cluster)) };
-        let call = cluster.nodes[0].call_as(&caller, "BatchWriteItem", json!({"RequestItems": {"things": puts}}));
-        assert_eq!(cluster.run(call), Ok(json!({"UnprocessedItems": {"things": [puts[1]]}})));
+        let response = cluster.call_as(&caller, "BatchWriteItem", json!({"RequestItems": {"things": puts}}));
+        assert_eq!(response, Ok(json!({"UnprocessedItems": {"things": [puts[1]]}})));
     }
 }
 
@@ -213,7 +208,7 @@ fn table_without_room_for_overhead_only_answers_retries_and_deletes_items() {
     let cluster = cluster();
     let call = |id, operation, request| {
         let caller = TestRequester { storage_quota: Some(Arc::new(NoRoom)), ..sdk(id, Repeat, now(&cluster)) };
-        cluster.run(cluster.nodes[0].call_as(&caller, operation, request))
+        cluster.call_as(&caller, operation, request)
     };
     let transaction = |token| json!({"ClientRequestToken": token, "TransactItems": [{"Delete": key_request("b")}]});
     cluster.call("TransactWriteItems", transaction("old")).unwrap();
@@ -242,7 +237,7 @@ fn table_with_a_quota_archives_no_large_deleted_item() {
     cluster.take_requests();
     let caller = TestRequester { storage_quota: Some(Arc::new(SmallWritesOnly)), ..sdk(1, First, now(&cluster)) };
     let request = with(key_request("a"), &json!({"ReturnValues": "ALL_OLD"}));
-    cluster.run(cluster.nodes[0].call_as(&caller, "DeleteItem", request)).unwrap();
+    cluster.call_as(&caller, "DeleteItem", request).unwrap();
     assert!(cluster.take_requests().iter().all(|request| request.value_bytes < 100));
 }
 

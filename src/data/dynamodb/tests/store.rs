@@ -1,7 +1,6 @@
 //! The store of a test cluster: registers without Paxos, a virtual clock, tasks and faults.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -72,6 +71,7 @@ pub(crate) enum Fault {
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 type Hook = Box<dyn FnMut(&StoreRequest) -> Option<Fault> + Send>;
 
+#[derive(Default)]
 pub(crate) struct State {
     pub(crate) items: BTreeMap<Address, Siblings>,
     /// Whether the owners seem to disagree: ranges leave every item to a get, and listings show all as deleted.
@@ -83,7 +83,7 @@ pub(crate) struct State {
     /// Whether searches for empty partitions find any.
     pub(crate) finds_empty_partitions: bool,
     pub(super) now: Duration,
-    pub(super) hook: Hook,
+    pub(super) hook: Option<Hook>,
     pub(super) requests: Vec<StoreRequest>,
     timers: BTreeMap<Duration, Vec<oneshot::Sender<()>>>,
     tasks: Vec<Task>,
@@ -122,7 +122,7 @@ impl State {
     }
 
     fn random_id(&mut self) -> u128 {
-        self.random = self.random.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1);
+        self.random = self.random.max(1).wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1);
         self.random ^ (self.random >> 64)
     }
 
@@ -187,9 +187,9 @@ impl State {
 }
 
 /// The state of a cluster. It is also the waker of all its tasks.
+#[derive(Default)]
 pub(super) struct Shared {
     state: Mutex<State>,
-
     is_woken: AtomicBool,
 }
 
@@ -200,23 +200,6 @@ impl Wake for Shared {
 }
 
 impl Shared {
-    pub(super) fn new() -> Arc<Self> {
-        let state = State {
-            items: BTreeMap::new(),
-            are_owners_divided: false,
-            unreadable: None,
-            guesses: None,
-            finds_empty_partitions: false,
-            now: Duration::ZERO,
-            hook: Box::new(|_| None),
-            requests: Vec::new(),
-            timers: BTreeMap::new(),
-            tasks: Vec::new(),
-            random: 1,
-        };
-        Arc::new(Self { state: Mutex::new(state), is_woken: AtomicBool::new(false) })
-    }
-
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -280,11 +263,7 @@ impl TestStore {
     }
 
     /// Logs a request, and returns the fault that the hook chooses for it.
-    fn begin(&self, kind: RequestKind, table: &Bytes) -> Option<Fault> {
-        self.begin_with_value(kind, table, 0)
-    }
-
-    fn begin_with_value(&self, kind: RequestKind, table: &Bytes, value_bytes: usize) -> Option<Fault> {
+    fn begin(&self, kind: RequestKind, table: &Bytes, value_bytes: usize) -> Option<Fault> {
         let request = StoreRequest {
             node: self.node,
             is_for_caller: self.is_for_caller,
@@ -294,7 +273,7 @@ impl TestStore {
             purpose: self.purpose,
         };
         let mut state = self.shared.lock();
-        let fault = (state.hook)(&request);
+        let fault = state.hook.as_mut().and_then(|hook| hook(&request));
         state.requests.push(request);
         fault
     }
@@ -325,7 +304,7 @@ impl ItemStore for TestStore {
     type Error = Failure;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
-        let fault = self.begin(RequestKind::Get, request.address.table().as_bytes());
+        let fault = self.begin(RequestKind::Get, request.address.table().as_bytes(), 0);
         let is_unreadable = self.shared.lock().unreadable.as_ref() == Some(&request.address);
         let fault = if is_unreadable { Some(Fault::Fail(FailureCode::Unreadable)) } else { fault };
         self.execute(fault, |state| state.get(&request.address)).await
@@ -336,7 +315,7 @@ impl ItemStore for TestStore {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
-        let fault = self.begin(RequestKind::Range, request.first.table().as_bytes());
+        let fault = self.begin(RequestKind::Range, request.first.table().as_bytes(), 0);
         self.execute(fault, |state| state.range(&request)).await
     }
 
@@ -369,16 +348,13 @@ impl ScanStore for TestStore {
         }
         let items = state.items.keys().filter(|address| *address.table().as_bytes() == request.table);
         let used: BTreeSet<_> = items.map(|address| ORDER.partition(address)).collect();
-        (0..)
-            .take(ORDER.partitions as usize)
-            .map(PartitionId::new)
-            .filter(|partition| !used.contains(partition))
-            .collect()
+        let all = (0..).take(ORDER.partitions as usize).map(PartitionId::new);
+        all.filter(|partition| !used.contains(partition)).collect()
     }
 
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, Failure> {
-        let fault =
-            self.begin(if request.use_quorum { RequestKind::Scan } else { RequestKind::LocalScan }, &request.table);
+        let kind = if request.use_quorum { RequestKind::Scan } else { RequestKind::LocalScan };
+        let fault = self.begin(kind, &request.table, 0);
         self.execute(fault, |state| state.scan(&request)).await
     }
 }
@@ -405,7 +381,7 @@ impl TimedItemStore for TestStore {
 impl RegisterStore for TestStore {
     async fn send_update(&self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, WriteError<Failure>> {
         let value_bytes = request.change.value().map_or(0, Bytes::len);
-        let fault = self.begin_with_value(RequestKind::Write, request.address.table().as_bytes(), value_bytes);
+        let fault = self.begin(RequestKind::Write, request.address.table().as_bytes(), value_bytes);
         let result = if let Some(Fault::ApplyLate(delay)) = fault {
             let store = self.clone();
             let late = request.clone();
@@ -433,7 +409,7 @@ impl RegisterStore for TestStore {
 
     /// Answers all waits for an item at once, whatever their ages.
     async fn wait_for_change(&self, request: &WaitRequest) -> bool {
-        let fault = self.begin(RequestKind::Wait, request.address.table().as_bytes());
+        let fault = self.begin(RequestKind::Wait, request.address.table().as_bytes(), 0);
         let end = self.instant().after(ITEM_WAIT_MAX);
         let is_unchanged = || self.shared.lock().get(&request.address).revision() == Some(request.revision);
         while fault.is_none_or(|fault| !matches!(fault, Fault::Fail(_))) && is_unchanged() && self.instant() < end {

@@ -10,14 +10,14 @@ use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, DYNAMODB_TRANSACT
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::{Fault, RequestKind, TestCluster, TestStore, create_index_request};
+use super::{Fault, RequestKind, StoreRequest, TestCluster, TestStore, create_index_request, failure};
 use crate::envelope::{Attempt, EntryName, Envelope, Intent, Pending};
 use crate::indexes::IndexStatus;
 use crate::streams::StreamStatus;
 use crate::sweeper::{Counts, Findings, SweepStatus, Sweeper, read_status, state_address, verify};
 use crate::tables::catalog::catalog_address;
 use crate::tables::{TableDefinition, TableId, begin_restore, finish_restore};
-use crate::value::Item;
+use crate::value::tests::item;
 use crate::{ErrorKind, InjectedBug};
 
 /// A sweeper of all partitions, with the sums of its stats.
@@ -54,7 +54,7 @@ impl<'a> Runner<'a> {
     /// Returns whether the internal table `id` has `count` items within `seconds`.
     fn reaches(&mut self, id: &TableId, count: usize, seconds: u64) -> bool {
         let cluster = self.cluster;
-        cluster.run(self.rounds(seconds, || addresses(cluster, id).len() == count))
+        cluster.run(self.rounds(seconds, || cluster.addresses(id).len() == count))
     }
 }
 
@@ -90,10 +90,7 @@ fn time(cluster: &TestCluster, offset: i64) -> Json {
 
 /// Stores an item with the attribute `t`, without a request.
 fn put(cluster: &TestCluster, table: &TableDefinition, key: impl std::fmt::Display, t: &Json) -> Address {
-    let item =
-        Item::from([("k", json!({"S": key.to_string()})), ("t", t.clone())].map(|(name, value)| {
-            (name.to_owned(), crate::value::decode_request(value.to_string().as_bytes()).unwrap())
-        }));
+    let item = item(&json!({"k": {"S": key.to_string()}, "t": t}));
     let address = table.key_schema.encode_item_key(&item).unwrap().address(table.storage());
     cluster.state().put(address.clone(), Envelope::of_image(table.version, item).encode());
     address
@@ -107,21 +104,13 @@ fn put_many(cluster: &TestCluster, table: &TableDefinition, count: usize, offset
 /// Stores an item that has an intent of a transaction without a record.
 fn hold(cluster: &TestCluster, table: &TableDefinition) {
     let address = put(cluster, table, "held", &time(cluster, 1_000));
-    let envelope = Envelope::decode(&cluster.state().get(&address).versions[0].value).unwrap();
+    let envelope = cluster.envelope(&address).unwrap();
     let intent = Intent { attempt: Attempt { record: Bytes::from_static(b"r"), id: 1 }, change: None };
     cluster.state().put(address, Envelope { pending: Some(Pending::Intent(intent)), ..envelope }.encode());
 }
 
 fn fail_transaction_records(cluster: &TestCluster) {
-    cluster.set_hook(|request| {
-        (request.table == DYNAMODB_TRANSACTIONS_TABLE).then_some(Fault::Fail(FailureCode::Unreadable))
-    });
-}
-
-fn addresses(cluster: &TestCluster, id: &TableId) -> Vec<Address> {
-    let state = cluster.state();
-    let is_live = |at: &&Address| at.table() == id.storage() && !state.get(at).versions.is_empty();
-    state.items.keys().filter(is_live).cloned().collect()
+    cluster.fail_if(Fault::Fail(FailureCode::Unreadable), |request| request.table == DYNAMODB_TRANSACTIONS_TABLE);
 }
 
 fn exists(cluster: &TestCluster, address: &Address) -> bool {
@@ -132,9 +121,8 @@ fn status(cluster: &TestCluster) -> SweepStatus {
     cluster.run(read_status(&cluster.nodes[0].store, &cluster.definition("things"))).unwrap()
 }
 
-/// Returns the number of gets of an internal table since the last call.
-fn take_gets(cluster: &TestCluster, table: &[u8]) -> usize {
-    cluster.take_requests().iter().filter(|request| request.kind == RequestKind::Get && request.table == table).count()
+fn count_gets(requests: &[StoreRequest], table: &[u8]) -> usize {
+    requests.iter().filter(|request| request.kind == RequestKind::Get && request.table == table).count()
 }
 
 #[test]
@@ -158,7 +146,7 @@ fn purge_deletes_late_writes_and_the_saved_state_and_spares_the_new_table() {
     put_many(&cluster, &old, 1, 1);
     runner.run(20);
     assert_eq!(runner.purged_items, 301);
-    assert_eq!([&old, &new].map(|table| addresses(&cluster, &table.id).len()), [0, 300]);
+    assert_eq!([&old, &new].map(|table| cluster.addresses(&table.id).len()), [0, 300]);
     assert!(!exists(&cluster, &state_address(&old.name, &old.id)));
     assert_eq!(cluster.run(runner.sweeper.run_round()).purges_pending, 0);
     assert_eq!(runner.errors, [""; 0]);
@@ -175,14 +163,14 @@ fn purge_outlasts_failures_and_a_new_sweeper_waits_again() {
     runner.run(100);
     assert!(runner.errors.iter().any(|error| error.contains("purge the deleted data of table things")));
 
-    cluster.set_hook(|_| None);
+    cluster.heal();
     runner = Runner::new(&cluster, 1);
     runner.run(55);
     assert!(runner.purged_items == 1 && exists(&cluster, &catalog_address(&table.name)));
     // A round that cannot list the catalog does not restart the delay.
     cluster.set_hook(|_| Some(Fault::Fail(FailureCode::TimedOut)));
     runner.run(2);
-    cluster.set_hook(|_| None);
+    cluster.heal();
     runner.run(8);
     assert!(!exists(&cluster, &catalog_address(&table.name)));
 }
@@ -198,7 +186,7 @@ fn idle_sweeper_sends_nothing_without_tables_and_little_with_them() {
     runner.run(400);
     cluster.take_requests();
     runner.run(300);
-    let gets = take_gets(&cluster, DYNAMODB_CATALOG_TABLE.as_bytes());
+    let gets = count_gets(&cluster.take_requests(), DYNAMODB_CATALOG_TABLE.as_bytes());
     assert!(gets <= 20, "{gets}");
 }
 
@@ -282,7 +270,7 @@ fn expiry_follows_the_agreed_time_and_stops_without_one() {
     assert!(!runner.reaches(&table.id, 1, 10) && age() > 9_000);
     *agreed.lock().unwrap() = Some(earlier);
     runner.run(10);
-    assert!(addresses(&cluster, &table.id).len() == 1 && age() < 1_500);
+    assert!(cluster.addresses(&table.id).len() == 1 && age() < 1_500);
 }
 
 #[test]
@@ -291,12 +279,9 @@ fn item_that_is_renewed_after_the_sweeper_read_it_survives() {
         let cluster = TestCluster::new();
         let table = create_with_ttl(&cluster, "things");
         let address = put(&cluster, &table, "a", &time(&cluster, -1));
-        let renew = async {
-            cluster.sleep(Duration::from_millis(delay)).await;
-            let request = json!({"TableName": "things", "Item": {"k": {"S": "a"}, "t": time(&cluster, 100)}});
-            cluster.nodes[0].call("PutItem", request).await.unwrap();
-        };
-        cluster.run(join(Runner::new(&cluster, 1).rounds(1, || false), renew));
+        let request = json!({"TableName": "things", "Item": {"k": {"S": "a"}, "t": time(&cluster, 100)}});
+        let renew = cluster.after(Duration::from_millis(delay), cluster.nodes[0].call("PutItem", request));
+        cluster.run(join(Runner::new(&cluster, 1).rounds(1, || false), renew)).1.unwrap();
         assert!(exists(&cluster, &address), "{delay}");
     }
 }
@@ -324,14 +309,7 @@ fn reads_that_change_nothing_take_two_percent_of_the_time_of_all_tables() {
     runner.run(200);
     // A pass takes at least four rounds of listings, so 2% of 200 seconds suffice for at most 32. Checks add two each.
     let requests = cluster.take_requests();
-    let is_read = |table: &TableDefinition| {
-        requests
-            .iter()
-            .filter(|request| request.kind == RequestKind::Get && request.table == table.storage().as_bytes())
-            .count()
-            / 40
-    };
-    let passes = tables.each_ref().map(is_read);
+    let passes = tables.each_ref().map(|table| count_gets(&requests, table.storage().as_bytes()) / 40);
     assert!(passes.iter().all(|passes| (5..=13).contains(passes)), "{passes:?}");
 }
 
@@ -372,7 +350,7 @@ fn small_backfill_ends_within_a_second_and_skips_keys_of_the_wrong_type() {
     let index = add_index(&cluster);
     runner.run(1);
     assert!(is_active(&cluster));
-    assert_eq!(addresses(&cluster, &index).len(), 200);
+    assert_eq!(cluster.addresses(&index).len(), 200);
     runner.run(1);
     let stats = &cluster.nodes[1].database.stats;
     assert_eq!([&stats.backfilled_items, &stats.backfills_pending].map(crate::Counter::get), [201, 0]);
@@ -384,24 +362,17 @@ fn is_last_write_indexed(bug: Option<InjectedBug>) -> bool {
     create(&cluster, "things");
     bug.inspect(|bug| cluster.nodes[1].database.inject_bug(*bug));
     let request = |key: &str| json!({"TableName": "things", "Item": {"k": {"S": key}, "t": {"N": "1"}}});
-    cluster.run(cluster.nodes[2].call("PutItem", request("first"))).unwrap();
+    cluster.call_at(2, "PutItem", request("first")).unwrap();
     let sweep = async {
         cluster.sleep(Duration::from_millis(10)).await;
         Runner::new(&cluster, 1).rounds(1, || false).await
     };
-    let write = async {
-        cluster.sleep(Duration::from_millis(120)).await;
-        cluster.nodes[2].call("PutItem", request("last")).await.unwrap();
-    };
-    cluster
-        .run(join(
-            cluster.nodes[0].call("UpdateTable", create_index_request("things", "by-t", ("t", "N"))),
-            join(sweep, write),
-        ))
-        .0
-        .unwrap();
+    let write = cluster.after(Duration::from_millis(120), cluster.nodes[2].call("PutItem", request("last")));
+    let add_index = cluster.nodes[0].call("UpdateTable", create_index_request("things", "by-t", ("t", "N")));
+    let (added, (_, written)) = cluster.run(join(add_index, join(sweep, write)));
+    assert_eq!((failure(added), failure(written)), (None, None));
     assert!(is_active(&cluster));
-    addresses(&cluster, &cluster.definition("things").indexes[0].id).len() == 2
+    cluster.addresses(&cluster.definition("things").indexes[0].id).len() == 2
 }
 
 #[test]
@@ -431,11 +402,11 @@ fn backfill_repeats_failed_pages_and_is_resumed_by_another_node() {
     assert!(!is_active(&cluster) && (1..100).contains(&progress.percent), "{progress:?}");
     assert_eq!(cluster.nodes[1].database.stats.backfills_pending.get(), 1);
 
-    cluster.set_hook(|_| None);
+    cluster.heal();
     Runner::new(&cluster, 2).run(1);
     assert!(is_active(&cluster) && status(&cluster).backfill.is_none());
     assert_eq!(cluster.nodes[2].database.stats.backfilled_items.get(), 1_000 - progress.items);
-    assert_eq!(addresses(&cluster, &index).len(), 1_000);
+    assert_eq!(cluster.addresses(&index).len(), 1_000);
 }
 
 #[test]
@@ -446,8 +417,8 @@ fn backfill_waits_only_for_intents_that_are_older_than_the_index() {
         let index = add_index(&cluster);
         hold(&cluster, &table);
         if !is_older {
-            let address = addresses(&cluster, &table.id).remove(0);
-            let mut envelope = Envelope::decode(&cluster.state().get(&address).versions[0].value).unwrap();
+            let address = cluster.addresses(&table.id).remove(0);
+            let mut envelope = cluster.envelope(&address).unwrap();
             envelope.content.entries.push(EntryName { index: index.as_u128(), nonce: 1 });
             cluster.state().put(address, envelope.encode());
         }
@@ -455,7 +426,7 @@ fn backfill_waits_only_for_intents_that_are_older_than_the_index() {
         let mut runner = Runner::new(&cluster, 1);
         runner.run(5);
         assert_eq!(is_active(&cluster), !is_older);
-        cluster.set_hook(|_| None);
+        cluster.heal();
         runner.run(6);
         assert!(is_active(&cluster));
     }
@@ -490,17 +461,16 @@ fn pass_that_another_node_finishes_counts_for_streams() {
     // One slice past the middle takes so long that its cursor is saved, and the sweeper is dropped during it.
     let storage = table.storage().as_bytes().clone();
     let mut gets = 0..;
-    cluster.set_hook(move |request| {
-        let is_slow = request.kind == RequestKind::Get && request.table == storage && gets.next() == Some(900);
-        is_slow.then_some(Fault::DelayReply(Duration::from_secs(61)))
+    cluster.fail_if(Fault::DelayReply(Duration::from_secs(61)), move |request| {
+        request.kind == RequestKind::Get && request.table == storage && gets.next() == Some(900)
     });
     Runner::new(&cluster, 1).run(5);
     cluster.advance(Duration::from_secs(62));
     assert!(!is_sealed(&cluster));
-    cluster.set_hook(|_| None);
+    cluster.heal();
     cluster.take_requests();
     Runner::new(&cluster, 2).run(2);
-    let gets = take_gets(&cluster, table.storage().as_bytes());
+    let gets = count_gets(&cluster.take_requests(), table.storage().as_bytes());
     assert!(is_sealed(&cluster) && gets < 750, "{gets}");
 }
 
@@ -539,7 +509,7 @@ fn small_table_is_counted_within_a_minute_and_again_when_it_has_changed() {
     runner = Runner::new(&cluster, 2);
     cluster.take_requests();
     runner.run(70);
-    assert_eq!(take_gets(&cluster, table.storage().as_bytes()), 0);
+    assert_eq!(count_gets(&cluster.take_requests(), table.storage().as_bytes()), 0);
     let index = add_index(&cluster);
     runner.run(63);
     assert_eq!(status(&cluster).counts(&index).items, 4);
@@ -557,14 +527,14 @@ fn verify_writes_missing_entries_and_deletes_dead_ones() {
     assert_eq!((clean.findings, clean.table.items), (Findings::default(), 200));
     assert_eq!(clean.indexes, [("by-t".to_owned(), Some(clean.table))]);
 
-    let lost = addresses(&cluster, &index).pop().unwrap();
+    let lost = cluster.addresses(&index).pop().unwrap();
     cluster.state().delete(lost);
     // This item does not even name an entry.
     put(&cluster, &table, "new", &time(&cluster, 0));
-    let entries = addresses(&cluster, &index).len();
+    let entries = cluster.addresses(&index).len();
     let found = run();
     assert_eq!(found.findings, Findings { missing_entries: 2, ..Findings::default() });
-    assert_eq!(addresses(&cluster, &index).len(), entries + 2);
+    assert_eq!(cluster.addresses(&index).len(), entries + 2);
 
     put(&cluster, &table, "new", &json!({"S": "not indexed"}));
     cluster.state().put(Address::new(table.storage().as_bytes().clone(), "x".into(), Bytes::new()).unwrap(), "garbage");
@@ -586,9 +556,7 @@ fn second_owner_takes_over_only_if_the_first_makes_no_progress() {
         if work == "purge" {
             cluster.call("DeleteTable", json!({"TableName": "things"})).unwrap();
         }
-        cluster.set_hook(move |request| {
-            (request.node == 1 && !is_first_working).then_some(Fault::Fail(FailureCode::TimedOut))
-        });
+        cluster.fail_if(Fault::Fail(FailureCode::TimedOut), move |request| request.node == 1 && !is_first_working);
         let sweeper = |rank| Runner::new(&cluster, rank + 1).sweeper.with_speed(20).with_rank(move |_| Some(rank));
         let [mut first, mut second] = [0, 1].map(sweeper);
         let mut taken_over = Vec::new();
@@ -597,7 +565,7 @@ fn second_owner_takes_over_only_if_the_first_makes_no_progress() {
             taken_over.extend(cluster.run(second.run_round()).taken_over);
             cluster.advance(Sweeper::<TestStore>::INTERVAL);
         }
-        assert_eq!((addresses(&cluster, &id).len(), taken_over.is_empty()), (count, is_first_working), "{work}");
+        assert_eq!((cluster.addresses(&id).len(), taken_over.is_empty()), (count, is_first_working), "{work}");
     }
 }
 
@@ -606,9 +574,7 @@ fn stalled_backfill_is_taken_over_although_the_sweep_of_its_table_goes_on() {
     let cluster = TestCluster::new();
     put_many(&cluster, &create_with_ttl(&cluster, "things"), 1, 1_000);
     let index = add_index(&cluster).storage().as_bytes().clone();
-    cluster.set_hook(move |request| {
-        (request.node == 1 && request.table == index).then_some(Fault::Fail(FailureCode::TimedOut))
-    });
+    cluster.fail_if(Fault::Fail(FailureCode::TimedOut), move |request| request.node == 1 && request.table == index);
     let [mut first, mut second] = [0, 1].map(|rank| {
         let runner = Runner::new(&cluster, rank + 1);
         Runner { sweeper: runner.sweeper.with_speed(20).with_rank(move |_| Some(rank)), ..runner }
@@ -619,9 +585,7 @@ fn stalled_backfill_is_taken_over_although_the_sweep_of_its_table_goes_on() {
 
 /// Makes the gets of `table` so slow that a few slices use up a budget of reads.
 fn slow_down(cluster: &TestCluster, table: &TableDefinition) {
-    let storage = table.storage().as_bytes().clone();
-    let delay = Fault::DelayReply(Duration::from_millis(60));
-    cluster.set_hook(move |request| (request.kind == RequestKind::Get && request.table == storage).then_some(delay));
+    cluster.fail_in(&table.id, RequestKind::Get, Fault::DelayReply(Duration::from_millis(60)));
 }
 
 #[test]
@@ -632,7 +596,7 @@ fn expiry_runs_at_full_speed_in_a_table_that_is_mostly_live() {
     put_many(&cluster, &table, 250, -1);
     slow_down(&cluster, &table);
     Runner::new(&cluster, 0).run(10);
-    assert_eq!(addresses(&cluster, &table.id).len(), 1_250);
+    assert_eq!(cluster.addresses(&table.id).len(), 1_250);
 }
 
 #[test]
@@ -663,17 +627,14 @@ fn tables_with_only_a_stream_are_swept_rarely_and_do_not_delay_expiry() {
         }
         let table = create_with_ttl(&cluster, "things");
         let storage = table.storage().as_bytes().clone();
-        cluster.set_hook(move |request| {
-            let is_slow = request.kind == RequestKind::Get
-                && request.table.starts_with(b"quorate.ddb.")
-                && request.table != storage;
-            is_slow.then_some(Fault::DelayReply(Duration::from_millis(40)))
+        cluster.fail_if(Fault::DelayReply(Duration::from_millis(40)), move |request| {
+            request.kind == RequestKind::Get && request.table.starts_with(b"quorate.ddb.") && request.table != storage
         });
         let mut runner = Runner::new(&cluster, 0);
         cluster.take_requests();
         runner.run(45);
         if count == 1 {
-            assert_eq!(take_gets(&cluster, cluster.definition("stream0").storage().as_bytes()), 2);
+            assert_eq!(count_gets(&cluster.take_requests(), cluster.definition("stream0").storage().as_bytes()), 2);
         }
         for _ in 0..3 {
             put_many(&cluster, &table, 1, -1);
@@ -694,7 +655,7 @@ fn unreadable_item_is_kept_and_stops_neither_expiry_nor_purge() {
     assert!(runner.reaches(&table.id, 201, 30));
     cluster.call("DeleteTable", json!({"TableName": "things"})).unwrap();
     runner.run(90);
-    assert_eq!(addresses(&cluster, &table.id), [unreadable]);
+    assert_eq!(cluster.addresses(&table.id), [unreadable]);
     cluster.state().unreadable = None;
     assert!(runner.reaches(&table.id, 0, 30));
 }

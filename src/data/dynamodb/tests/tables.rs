@@ -3,8 +3,8 @@
 use quorate_protocol::access::AccessLevel;
 use serde_json::{Value as Json, json};
 
-use super::items::{cluster, with};
-use super::{ACCOUNT, ADMIN, REGION, TestCluster, TestRequester, create_table_request};
+use super::items::cluster;
+use super::{ACCOUNT, ADMIN, REGION, TestCluster, TestRequester, create_table_request, with};
 use crate::{ErrorKind, Operation};
 
 pub(super) fn arn(name: &str) -> String {
@@ -68,8 +68,7 @@ fn request_without_the_grant_or_with_a_foreign_arn_does_no_work() {
         let call = |prefix, level, table: String| {
             let request = with(request.clone(), &json!({parameter: table}));
             cluster.take_requests();
-            let result =
-                cluster.run(cluster.nodes[0].call_as(&TestRequester { prefix, level, ..ADMIN }, operation, request));
+            let result = cluster.call_as(&TestRequester { prefix, level, ..ADMIN }, operation, request);
             cluster.take_requests().is_empty().then(|| result.unwrap_err().kind)
         };
         let own = arn("things");

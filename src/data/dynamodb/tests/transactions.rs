@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, select};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
@@ -11,7 +12,7 @@ use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::write_path::limited_requester;
-use super::{ADMIN, Fault, RequestKind, StoreRequest, TestCluster, TestRequester, create_index_request};
+use super::{ADMIN, Fault, RequestKind, StoreRequest, TestCluster, TestRequester, create_index_request, failure, with};
 use crate::envelope::Envelope;
 use crate::transactions::Recovery;
 use crate::{Error, ErrorKind};
@@ -32,25 +33,19 @@ fn key(account: usize) -> Json {
     json!({"TableName": (["even", "odd"][account % 2]), "Key": {"id": {"S": account.to_string()}}})
 }
 
-fn with(mut base: Json, more: Json) -> Json {
-    let Json::Object(more) = more else { panic!("not an object") };
-    base.as_object_mut().unwrap().extend(more);
-    base
-}
-
 fn add(account: usize, amount: i64) -> Json {
     let values = json!({":n": {"N": amount.to_string()}});
-    with(key(account), json!({"UpdateExpression": "ADD balance :n", "ExpressionAttributeValues": values}))
+    with(key(account), &json!({"UpdateExpression": "ADD balance :n", "ExpressionAttributeValues": values}))
 }
 
 fn put(account: usize, bytes: usize) -> Json {
-    let item = with(key(account)["Key"].clone(), json!({"data": {"S": "x".repeat(bytes)}}));
+    let item = with(key(account)["Key"].clone(), &json!({"data": {"S": "x".repeat(bytes)}}));
     json!({"Put": {"TableName": key(account)["TableName"], "Item": item}})
 }
 
 fn check(account: usize, condition: &str) -> Json {
     let parameters = json!({"ConditionExpression": condition, "ReturnValuesOnConditionCheckFailure": "ALL_OLD"});
-    json!({"ConditionCheck": with(key(account), parameters)})
+    json!({"ConditionCheck": with(key(account), &parameters)})
 }
 
 fn actions(actions: impl IntoIterator<Item = Json>) -> Json {
@@ -62,7 +57,7 @@ fn transfer(from: usize, to: usize) -> Json {
 }
 
 fn transfer_with_token() -> Json {
-    with(transfer(0, 1), json!({"ClientRequestToken": "token"}))
+    with(transfer(0, 1), &json!({"ClientRequestToken": "token"}))
 }
 
 fn gets(count: usize) -> Json {
@@ -84,7 +79,7 @@ fn is_record(request: &StoreRequest) -> bool {
 impl TestCluster {
     /// Reads the accounts 0 and 1 through the second node.
     fn balances(&self) -> [i64; 2] {
-        [0, 1].map(|account| balance(&self.run(self.nodes[1].call("GetItem", key(account))).unwrap()))
+        [0, 1].map(|account| balance(&self.call_at(1, "GetItem", key(account)).unwrap()))
     }
 
     fn values_where(&self, is_wanted: impl Fn(&Address) -> bool) -> Vec<bytes::Bytes> {
@@ -95,6 +90,11 @@ impl TestCluster {
 
     fn record_count(&self) -> usize {
         self.values_where(|address| address.table().as_str() == DYNAMODB_TRANSACTIONS_TABLE).len()
+    }
+
+    /// Returns the number of requests of this kind for records since the last call.
+    fn take_record_requests(&self, kind: RequestKind) -> usize {
+        self.take_requests().iter().filter(|request| request.kind == kind && is_record(request)).count()
     }
 
     fn intent_count(&self) -> usize {
@@ -141,15 +141,15 @@ fn all_kinds_of_actions_apply_across_tables() {
     let cluster = bank();
     cluster.call(WRITE, actions([put(2, 1), put(3, 1)])).unwrap();
     let all = [put(0, 1500), json!({"Update": add(1, 5)}), json!({"Delete": key(2)}), check(3, "attribute_exists(id)")];
-    let response = cluster.call(WRITE, with(actions(all), json!({"ReturnConsumedCapacity": "TOTAL"}))).unwrap();
+    let response = cluster.call(WRITE, with(actions(all), &json!({"ReturnConsumedCapacity": "TOTAL"}))).unwrap();
     let capacity = |table, kind: &str, units| json!({"TableName": table, "CapacityUnits": units, kind: units});
     let expected = [capacity("even", "WriteCapacityUnits", 6.0), capacity("odd", "WriteCapacityUnits", 4.0)];
     assert_eq!(response, json!({"ConsumedCapacity": expected}));
     assert_eq!(cluster.intent_count(), 0);
 
-    let projected = |account| json!({"Get": with(key(account), json!({"ProjectionExpression": "balance"}))});
+    let projected = |account| json!({"Get": with(key(account), &json!({"ProjectionExpression": "balance"}))});
     let request = actions([json!({"Get": key(3)}), json!({"Get": key(2)}), projected(1), projected(0)]);
-    let response = cluster.call("TransactGetItems", with(request, json!({"ReturnConsumedCapacity": "TOTAL"})));
+    let response = cluster.call("TransactGetItems", with(request, &json!({"ReturnConsumedCapacity": "TOTAL"})));
     let expected = json!({
         "Responses": [{"Item": put(3, 1)["Put"]["Item"]}, {}, {"Item": {"balance": {"N": "5"}}}, {}],
         "ConsumedCapacity": [capacity("odd", "ReadCapacityUnits", 4.0), capacity("even", "ReadCapacityUnits", 4.0)],
@@ -168,7 +168,7 @@ fn transaction_of_n_items_costs_n_gets_and_2n_plus_3_writes() {
     };
     for n in [1, 100] {
         cluster.take_requests();
-        let request = with(actions((0..n).map(|id| put(id, n))), json!({"ClientRequestToken": n.to_string()}));
+        let request = with(actions((0..n).map(|id| put(id, n))), &json!({"ClientRequestToken": n.to_string()}));
         cluster.call(WRITE, request).unwrap();
         cluster.advance(Duration::from_secs(1));
         assert_eq!([count(RequestKind::Get), count(RequestKind::Write)], [n, 2 * n + 3]);
@@ -186,7 +186,7 @@ fn transaction_of_n_items_costs_n_gets_and_2n_plus_3_writes() {
 fn cancellation_has_a_reason_for_each_action_and_leaves_nothing() {
     let cluster = bank();
     cluster.call(WRITE, actions([put(1, 1), put(2, 1)])).unwrap();
-    let invalid = with(add(2, 1), json!({"UpdateExpression": "SET a = absent + :n"}));
+    let invalid = with(add(2, 1), &json!({"UpdateExpression": "SET a = absent + :n"}));
     let request = actions([put(0, 1), check(1, "attribute_not_exists(id)"), json!({"Update": invalid})]);
     let error = cluster.call(WRITE, request).unwrap_err();
     let item = &put(1, 1)["Put"]["Item"];
@@ -211,9 +211,9 @@ fn cancellation_has_a_reason_for_each_action_and_leaves_nothing() {
 fn invalid_or_forbidden_request_writes_nothing() {
     let cluster = bank();
     let second = |action| actions([put(0, 1), action]);
-    let keyed = |id| second(json!({"Delete": with(key(1), json!({"Key": id}))}));
+    let keyed = |id| second(json!({"Delete": with(key(1), &json!({"Key": id}))}));
     let item = |item| second(json!({"Put": {"TableName": "odd", "Item": item}}));
-    let token = |token: String| with(transfer(0, 1), json!({"ClientRequestToken": token}));
+    let token = |token: String| with(transfer(0, 1), &json!({"ClientRequestToken": token}));
     let mismatch = "reasons [None, ValidationError]";
     let cases = [
         (WRITE, actions([]), "Value '[]' at 'transactItems' failed to satisfy constraint"),
@@ -221,11 +221,11 @@ fn invalid_or_forbidden_request_writes_nothing() {
         (WRITE, actions((0..11).map(|id| put(id, 400_000))), "cannot exceed 4MB"),
         (WRITE, second(check(0, "attribute_exists(id)")), "multiple operations on one item"),
         (WRITE, second(json!({})), "can only contain one of"),
-        (WRITE, second(with(put(1, 1), json!({"Delete": key(3)}))), "can only contain one of"),
+        (WRITE, second(with(put(1, 1), &json!({"Delete": key(3)}))), "can only contain one of"),
         (WRITE, second(json!({"Update": key(1)})), "transactItems.2.member.update.updateExpression"),
         (WRITE, second(json!({"ConditionCheck": key(1)})), "conditionCheck.conditionExpression"),
-        (WRITE, second(json!({"Delete": with(key(1), json!({"ReturnValues": "ALL_OLD"}))})), "not supported"),
-        (WRITE, second(json!({"Delete": with(key(1), json!({"TableName": "absent"}))})), "resource not found"),
+        (WRITE, second(json!({"Delete": with(key(1), &json!({"ReturnValues": "ALL_OLD"}))})), "not supported"),
+        (WRITE, second(json!({"Delete": with(key(1), &json!({"TableName": "absent"}))})), "resource not found"),
         (WRITE, second(check(1, "a =")), "Invalid ConditionExpression"),
         (WRITE, keyed(json!({"id": {"S": ""}})), "cannot contain an empty string"),
         (WRITE, keyed(json!({})), mismatch),
@@ -250,8 +250,7 @@ fn invalid_or_forbidden_request_writes_nothing() {
         ("even", AccessLevel::Admin, "TransactGetItems", gets(2)),
         ("", AccessLevel::Read, WRITE, actions([check(1, "attribute_exists(id)")])),
     ] {
-        let result =
-            cluster.run(cluster.nodes[0].call_as(&TestRequester { prefix, level, ..ADMIN }, operation, request));
+        let result = cluster.call_as(&TestRequester { prefix, level, ..ADMIN }, operation, request);
         assert_eq!(result.unwrap_err().kind, ErrorKind::AccessDenied);
     }
     assert!(cluster.take_requests().is_empty());
@@ -262,10 +261,8 @@ fn indexes_have_their_capacity_item_collections_and_cancellation_reasons() {
     let cluster = bank();
     let mut table = super::create_table_request("indexed", ("id", "S"), Some(("n", "N")));
     let attribute = "Missing the key";
-    table["AttributeDefinitions"]
-        .as_array_mut()
-        .unwrap()
-        .push(json!({"AttributeName": attribute, "AttributeType": "S"}));
+    let definition = json!({"AttributeName": attribute, "AttributeType": "S"});
+    table["AttributeDefinitions"].as_array_mut().unwrap().push(definition);
     table["LocalSecondaryIndexes"] = json!([{
         "IndexName": "local",
         "KeySchema": [table["KeySchema"][0], {"AttributeName": attribute, "KeyType": "RANGE"}],
@@ -278,10 +275,10 @@ fn indexes_have_their_capacity_item_collections_and_cancellation_reasons() {
     };
     let unchanged = json!({"TableName": "indexed", "Key": {"id": {"S": "b"}, "n": {"N": "1"}}});
     let unchanged =
-        json!({"ConditionCheck": with(unchanged, json!({"ConditionExpression": "attribute_not_exists(n)"}))});
+        json!({"ConditionCheck": with(unchanged, &json!({"ConditionExpression": "attribute_not_exists(n)"}))});
     let request = actions([indexed("1", json!({"S": "x"})), indexed("2", json!({"S": "y"})), unchanged, put(0, 1)]);
     let options = json!({"ReturnConsumedCapacity": "INDEXES", "ReturnItemCollectionMetrics": "SIZE"});
-    let response = cluster.call(WRITE, with(request, options)).unwrap();
+    let response = cluster.call(WRITE, with(request, &options)).unwrap();
     let collection = json!({"ItemCollectionKey": {"id": {"S": "a"}}, "SizeEstimateRangeGB": [0.0, 1.0]});
     assert_eq!(response["ItemCollectionMetrics"], json!({"indexed": [collection]}));
     let consumed = &response["ConsumedCapacity"][0];
@@ -308,7 +305,7 @@ fn stored_items_count_toward_4_mb_and_the_memory_of_the_response() {
         assert!(cluster.call(operation, request).unwrap_err().message.contains("cannot exceed 4MB"));
     }
     for (operation, request) in [(WRITE, failing(2)), ("TransactGetItems", gets(2))] {
-        let result = cluster.run(cluster.nodes[0].call_as(&limited_requester(500_000), operation, request));
+        let result = cluster.call_as(&limited_requester(500_000), operation, request);
         assert_eq!(result.unwrap_err().kind, ErrorKind::Throttling);
     }
     cluster.advance(Duration::from_secs(1));
@@ -331,7 +328,7 @@ fn one_principal_cannot_use_up_the_transactions_of_a_node() {
     let cluster = bank();
     let node = &cluster.nodes[0];
     // Each transaction waits for its record, and then fails.
-    cluster.set_hook(|request| is_record(request).then_some(Fault::Fail(FailureCode::NotApplied)));
+    cluster.fail_if(OUTAGE, is_record);
     let large = actions((0..100).map(|id| json!({"Delete": key(2 * id)})));
     let other = TestRequester { prefix: "even", level: AccessLevel::Write, ..ADMIN };
     for _ in 0..2 {
@@ -348,8 +345,8 @@ fn one_principal_cannot_use_up_the_transactions_of_a_node() {
 fn token_applies_once_for_each_principal_and_only_to_the_same_parameters() {
     let cluster = bank();
     let request =
-        |action| with(actions([action]), json!({"ClientRequestToken": "t", "ReturnConsumedCapacity": "TOTAL"}));
-    let guarded = with(add(0, 1), json!({"ConditionExpression": "attribute_exists(id)"}));
+        |action| with(actions([action]), &json!({"ClientRequestToken": "t", "ReturnConsumedCapacity": "TOTAL"}));
+    let guarded = with(add(0, 1), &json!({"ConditionExpression": "attribute_exists(id)"}));
     let update = request(json!({"Update": guarded}));
     assert_eq!(cluster.call(WRITE, update.clone()).unwrap_err().kind, ErrorKind::TransactionCanceled);
     cluster.call("UpdateItem", add(0, 10)).unwrap();
@@ -371,12 +368,12 @@ fn token_applies_once_for_each_principal_and_only_to_the_same_parameters() {
         json!({"ExpressionAttributeValues": {":n": {"N": "2"}}}),
         json!({"ReturnValuesOnConditionCheckFailure": "ALL_OLD"}),
     ] {
-        let error = cluster.call(WRITE, request(json!({"Update": with(guarded.clone(), change)}))).unwrap_err();
+        let error = cluster.call(WRITE, request(json!({"Update": with(guarded.clone(), &change)}))).unwrap_err();
         assert_eq!(error.kind, ErrorKind::IdempotentParameterMismatch);
     }
     assert_eq!(cluster.balances(), [11, 0]);
     let other = TestRequester { prefix: "even", level: AccessLevel::Write, ..ADMIN };
-    cluster.run(cluster.nodes[0].call_as(&other, WRITE, update)).unwrap();
+    cluster.call_as(&other, WRITE, update).unwrap();
     assert_eq!(cluster.balances(), [12, 0]);
 }
 
@@ -410,10 +407,10 @@ fn crash_after_any_write_is_atomic_and_blocks_an_item_for_under_6_seconds() {
         );
         let started = cluster.elapsed();
         assert_eq!(cluster.balances(), [-moved, moved], "{crash}");
-        let snapshot = cluster.run(cluster.nodes[1].call("TransactGetItems", gets(2))).unwrap();
+        let snapshot = cluster.call_at(1, "TransactGetItems", gets(2)).unwrap();
         assert_eq!([0, 1].map(|index| balance(&snapshot["Responses"][index])), [-moved, moved], "{crash}");
         for account in [0, 1] {
-            cluster.run(cluster.nodes[1].call("UpdateItem", add(account, 10))).unwrap();
+            cluster.call_at(1, "UpdateItem", add(account, 10)).unwrap();
         }
         assert!(cluster.elapsed() < started + Duration::from_secs(6), "{crash}");
         assert_eq!(cluster.balances(), [10 - moved, 10 + moved], "{crash}");
@@ -426,7 +423,7 @@ fn repeat_after_a_crash_at_any_write_applies_once_and_installs_everything() {
         let cluster = bank();
         cluster.fail_write(crash, Fault::LoseReply, Some(OUTAGE));
         drop(cluster.call(WRITE, transfer_with_token()));
-        let repeat = || cluster.run(cluster.nodes[1].call(WRITE, transfer_with_token()));
+        let repeat = || cluster.call_at(1, WRITE, transfer_with_token());
         if crash < 3 {
             assert_eq!(repeat().unwrap_err().kind, ErrorKind::TransactionInProgress);
             cluster.advance(Duration::from_secs(5));
@@ -440,12 +437,9 @@ fn repeat_after_a_crash_at_any_write_applies_once_and_installs_everything() {
 #[test]
 fn repeat_of_a_committed_transaction_never_claims_that_it_was_not_applied() {
     let stall: fn(&TestCluster) = |cluster| {
-        cluster.set_hook(|request| {
-            request.table.starts_with(b"quorate.ddb.").then_some(Fault::TimeOut(Duration::from_secs(4)))
-        });
+        cluster.fail_if(Fault::TimeOut(Duration::from_secs(4)), |request| request.table.starts_with(b"quorate.ddb."));
     };
-    let lose_replies: fn(&TestCluster) =
-        |cluster| cluster.set_hook(|request| is_record(request).then_some(Fault::LoseReply));
+    let lose_replies: fn(&TestCluster) = |cluster| cluster.fail_if(Fault::LoseReply, is_record);
     for (crash, setback, expected) in [
         (4, stall, Some(ErrorKind::InternalServerError)),
         (4, lose_replies, Some(ErrorKind::InternalServerError)),
@@ -457,8 +451,8 @@ fn repeat_of_a_committed_transaction_never_claims_that_it_was_not_applied() {
         drop(cluster.call(WRITE, transfer_with_token()));
         cluster.advance(Duration::from_secs(1));
         setback(&cluster);
-        let result = cluster.run(cluster.nodes[1].call(WRITE, transfer_with_token()));
-        assert_eq!(result.err().map(|error| error.kind), expected, "{crash}");
+        let result = cluster.call_at(1, WRITE, transfer_with_token());
+        assert_eq!(failure(result), expected, "{crash}");
     }
     let cluster = bank();
     cluster.fill_disks();
@@ -470,7 +464,7 @@ fn repeat_succeeds_although_a_newer_index_rejects_its_put() {
     for (kind, bytes, refusal) in [("N", 1, ErrorKind::TransactionCanceled), ("S", 0, ErrorKind::Validation)] {
         let cluster = bank();
         let send =
-            |token: &str| cluster.call(WRITE, with(actions([put(0, bytes)]), json!({"ClientRequestToken": token})));
+            |token: &str| cluster.call(WRITE, with(actions([put(0, bytes)]), &json!({"ClientRequestToken": token})));
         send("first").unwrap();
         cluster.call("UpdateTable", create_index_request("even", "index", ("data", kind))).unwrap();
         cluster.advance(Duration::from_secs(1));
@@ -508,9 +502,9 @@ fn items_of_an_unfinished_transaction_can_be_deleted_on_a_full_disk() {
         assert_eq!(cluster.call("UpdateItem", add(0, 1)).unwrap_err().kind, ErrorKind::InsufficientStorage);
         let unchanged = cluster.call("UpdateItem", add(0, 0));
         assert_eq!(unchanged.is_ok(), expected == 10, "only a stored image answers a write that changes nothing");
-        let deleted = cluster.call("DeleteItem", with(key(0), json!({"ReturnValues": "ALL_OLD"}))).unwrap();
+        let deleted = cluster.call("DeleteItem", with(key(0), &json!({"ReturnValues": "ALL_OLD"}))).unwrap();
         assert_eq!(deleted["Attributes"]["balance"]["N"], expected.to_string());
-        cluster.set_hook(|_| None);
+        cluster.heal();
         cluster.recover().unwrap();
         assert_eq!(cluster.balances(), [0, 10 - expected]);
     }
@@ -558,10 +552,7 @@ fn retry_after_a_conflict_replaces_its_own_record_whose_abort_has_failed() {
             .copied()
             .filter(|_| number == Some(1))
     });
-    let second = async {
-        cluster.sleep(Duration::from_millis(100)).await;
-        cluster.nodes[0].call(WRITE, transfer_with_token()).await
-    };
+    let second = cluster.after(Duration::from_millis(100), cluster.nodes[0].call(WRITE, transfer_with_token()));
     let results = cluster.run(join(cluster.nodes[1].call(WRITE, transfer(0, 1)), second));
     assert_eq!(results, (Ok(json!({})), Ok(json!({}))));
     assert_eq!(cluster.balances(), [-2, 2]);
@@ -590,18 +581,13 @@ fn change_of_a_table_before_the_commit_repeats_or_fails_the_attempt() {
     ] {
         let cluster = bank();
         cluster.fail_write(1, Fault::DelayRequest(Duration::from_secs(1)), None);
-        let change = async {
-            cluster.sleep(Duration::from_millis(100)).await;
-            cluster.nodes[1].call(operation, with(change, json!({"TableName": "odd"}))).await.unwrap();
-        };
-        let (result, ()) = cluster.run(join(cluster.nodes[0].call(WRITE, transfer(0, 1)), change));
-        assert_eq!(result.err().map(|error| error.kind), (moved == 0).then_some(ErrorKind::ResourceNotFound));
+        let change = cluster.nodes[1].call(operation, with(change, &json!({"TableName": "odd"})));
+        let change = cluster.after(Duration::from_millis(100), change);
+        let (result, changed) = cluster.run(join(cluster.nodes[0].call(WRITE, transfer(0, 1)), change));
+        changed.unwrap();
+        assert_eq!(failure(result), (moved == 0).then_some(ErrorKind::ResourceNotFound));
         assert_eq!(balance(&cluster.call("GetItem", key(0)).unwrap()), -moved);
-        let requests = cluster.take_requests();
-        assert_eq!(
-            requests.iter().filter(|request| is_record(request) && request.kind == RequestKind::Write).count(),
-            record_writes
-        );
+        assert_eq!(cluster.take_record_requests(RequestKind::Write), record_writes);
     }
 }
 
@@ -609,12 +595,10 @@ fn change_of_a_table_before_the_commit_repeats_or_fails_the_attempt() {
 fn recovery_ends_a_committed_record_whatever_became_of_its_items() {
     let setbacks: [fn(&TestCluster); 5] = [
         |_| {},
-        |cluster| drop(cluster.run(cluster.nodes[1].call("DeleteTable", json!({"TableName": "odd"}))).unwrap()),
+        |cluster| drop(cluster.call_at(1, "DeleteTable", json!({"TableName": "odd"})).unwrap()),
         |cluster| {
-            cluster.run(cluster.nodes[1].call("DeleteTable", json!({"TableName": "odd"}))).unwrap();
-            cluster
-                .run(cluster.nodes[1].call("CreateTable", super::create_table_request("odd", ("id", "S"), None)))
-                .unwrap();
+            cluster.call_at(1, "DeleteTable", json!({"TableName": "odd"})).unwrap();
+            cluster.call_at(1, "CreateTable", super::create_table_request("odd", ("id", "S"), None)).unwrap();
         },
         |cluster| {
             let table = cluster.definition("odd").storage().as_bytes().clone();
@@ -624,7 +608,7 @@ fn recovery_ends_a_committed_record_whatever_became_of_its_items() {
             cluster.fail_all(RequestKind::Write, Fault::Fail(FailureCode::DiskFull));
             assert_eq!(cluster.recover().unwrap_err().kind, ErrorKind::InsufficientStorage);
             assert_eq!(cluster.balances(), [-1, 1]);
-            cluster.set_hook(|_| None);
+            cluster.heal();
         },
     ];
     for setback in setbacks {
@@ -759,23 +743,15 @@ fn writers_that_wait_for_a_slow_transaction_share_few_requests() {
             _ => None,
         });
         let node = &cluster.nodes[1];
-        let writer = |writer: usize| {
-            let cluster = &cluster;
-            async move {
-                cluster.sleep(Duration::from_millis(50 + writer as u64)).await;
-                let update = add(0, -1);
-                if writer < 10 { node.call(WRITE, transfer(0, 1)).await } else { node.call("UpdateItem", update).await }
-            }
+        let writer = |writer: u64| {
+            let call = if writer < 10 { node.call(WRITE, transfer(0, 1)) } else { node.call("UpdateItem", add(0, -1)) };
+            cluster.after(Duration::from_millis(50 + writer), call)
         };
         let count = async {
             cluster.sleep(Duration::from_millis(400)).await;
             cluster.take_requests();
             cluster.sleep(Duration::from_millis(500)).await;
-            cluster
-                .take_requests()
-                .iter()
-                .filter(|request| request.kind == RequestKind::Get && is_record(request))
-                .count()
+            cluster.take_record_requests(RequestKind::Get)
         };
         let writers = join(cluster.nodes[0].call(WRITE, transfer(0, 1)), join_all((0..40).map(writer)));
         let (_, count) = cluster.run(join(writers, count));
@@ -791,13 +767,8 @@ fn transaction_without_a_turn_is_throttled_and_frees_its_place() {
     let cluster = bank();
     cluster.fail_write(3, Fault::DelayRequest(Duration::from_millis(4_500)), None);
     let node = &cluster.nodes[0];
-    let calls = [transfer(0, 1), transfer(1, 2), transfer(3, 4)].into_iter().zip(0..).map(|(request, position)| {
-        let cluster = &cluster;
-        async move {
-            cluster.sleep(Duration::from_millis(100) * position).await;
-            node.call(WRITE, request).await.err().map(|error| error.kind)
-        }
-    });
+    let calls = [(0, transfer(0, 1)), (100, transfer(1, 2)), (200, transfer(3, 4))]
+        .map(|(millis, request)| cluster.after(Duration::from_millis(millis), node.call(WRITE, request).map(failure)));
     assert_eq!(cluster.run(join_all(calls)), [None, Some(ErrorKind::Throttling), None]);
     cluster.call(WRITE, transfer(1, 2)).unwrap();
     assert_eq!(cluster.balances(), [-1, 0]);

@@ -10,8 +10,10 @@ use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::items::{batch_of_puts, cluster, get, key, key_request, put_request, sized_item, with};
-use super::{ADMIN, Fault, LATENCY, RequestKind, StoreRequest, TestCluster, TestRequester};
+use super::items::{batch_of_puts, cluster, get, key, key_request, put_request, sized_item};
+use super::{
+    ADMIN, Fault, LATENCY, RequestKind, StoreRequest, TestCluster, TestRequester, create_index_request, failure, with,
+};
 use crate::envelope::Envelope;
 use crate::value::{Item, Value};
 use crate::{Error, ErrorKind, InjectedBug, Operation, ResponseQuota, Session, StorageQuota};
@@ -31,10 +33,6 @@ pub(super) fn counter(item: &Json) -> usize {
     item["n"]["N"].as_str().map_or(0, |number| number.parse().unwrap())
 }
 
-fn failure<T>(result: Result<T, Error>) -> Option<ErrorKind> {
-    result.err().map(|error| error.kind)
-}
-
 pub(super) fn address(cluster: &TestCluster) -> Address {
     let table = cluster.definition("things");
     let key = Item::from([("pk".to_owned(), Value::String("a".to_owned()))]);
@@ -43,9 +41,7 @@ pub(super) fn address(cluster: &TestCluster) -> Address {
 
 fn cluster_with(bug: Option<InjectedBug>) -> TestCluster {
     let cluster = cluster();
-    if let Some(bug) = bug {
-        cluster.nodes[0].database.inject_bug(bug);
-    }
+    cluster.inject_bug(bug);
     cluster
 }
 
@@ -162,7 +158,7 @@ fn delayed_write_does_not_take_effect_after_a_create_and_a_delete() {
         let cluster = cluster_with(bug);
         leave_unknown(&cluster, Fault::ApplyLate(20 * SECOND));
         assert_eq!(failure(cluster.call("UpdateItem", increment())), Some(ErrorKind::InternalServerError));
-        cluster.set_hook(|_| None);
+        cluster.heal();
         cluster.call("PutItem", create_request()).unwrap();
         cluster.call("DeleteItem", key_request("a")).unwrap();
         cluster.advance(20 * SECOND);
@@ -220,8 +216,8 @@ fn refused_value_fails_only_its_own_write() {
 fn write_does_not_inherit_the_quota_of_an_earlier_caller() {
     for kind in [RequestKind::Get, RequestKind::Write] {
         let cluster = warm_cluster();
-        cluster.set_hook(move |request| {
-            (request.is_for_caller && request.kind == kind).then_some(Fault::Fail(FailureCode::Overloaded))
+        cluster.fail_if(Fault::Fail(FailureCode::Overloaded), move |request| {
+            request.is_for_caller && request.kind == kind
         });
         let node = &cluster.nodes[0];
         let other = Session { store: node.store.clone(), ..node.session(&ADMIN) };
@@ -241,10 +237,8 @@ fn write_does_not_inherit_the_deadline_of_an_earlier_caller() {
     cluster.set_hook(move |request| {
         (request.kind == RequestKind::Get && request.table == table).then(|| faults.next()).flatten()
     });
-    let write_at = async |seconds| {
-        cluster.sleep(seconds * SECOND).await;
-        failure(cluster.nodes[0].call("UpdateItem", increment()).await)
-    };
+    let write_at =
+        |seconds| cluster.after(seconds * SECOND, cluster.nodes[0].call("UpdateItem", increment()).map(failure));
     assert_eq!(cluster.run(join_all([0, 1, 5].map(write_at))), [None, Some(ErrorKind::ServiceUnavailable), None]);
     assert_eq!(counter(&get(&cluster, "a")), 2);
 }
@@ -301,12 +295,8 @@ fn envelope_of_a_newer_definition_forces_a_read_of_the_catalog() {
         cluster.state().put(address.clone(), Envelope::of_image(99, image).encode());
         cluster.take_requests();
         cluster.call(operation, request).unwrap();
-        let requests = cluster.take_requests();
-        assert_eq!(
-            requests.iter().filter(|request| request.table != address.table().as_bytes()).count(),
-            1,
-            "{operation}"
-        );
+        let others = cluster.take_requests().into_iter().filter(|request| request.table != address.table().as_bytes());
+        assert_eq!(others.count(), 1, "{operation}");
     }
 }
 
@@ -324,29 +314,16 @@ fn write_that_outlasts_its_lease_adds_the_entry_of_a_new_index() {
             has_written |= request.kind == RequestKind::Write;
             if has_written && request.node == 0 { faults.next() } else { None }
         });
-        let request = json!({
-            "TableName": "things",
-            "AttributeDefinitions": [{"AttributeName": "n", "AttributeType": "N"}],
-            "GlobalSecondaryIndexUpdates": [{"Create": {
-                "IndexName": "index",
-                "KeySchema": [{"AttributeName": "n", "KeyType": "HASH"}],
-                "Projection": {"ProjectionType": "ALL"},
-            }}],
-        });
-        let (written, _) = cluster.run(join(cluster.nodes[0].call("UpdateItem", increment()), async {
-            cluster.sleep(20 * LATENCY).await;
-            cluster.nodes[1].call("UpdateTable", request).await.unwrap()
-        }));
-        written.unwrap();
+        let add_index = cluster.nodes[1].call("UpdateTable", create_index_request("things", "index", ("n", "N")));
+        let (written, added) =
+            cluster.run(join(cluster.nodes[0].call("UpdateItem", increment()), cluster.after(20 * LATENCY, add_index)));
+        assert_eq!((failure(written), failure(added)), (None, None));
         assert_eq!(cluster.nodes[0].database.stats.unsettled_writes.get(), u64::from(failures == 20));
         if failures == 20 {
             cluster.advance(20 * SECOND);
         }
-        let item = address(&cluster);
-        let index = cluster.definition("things").indexes[0].id.storage().clone();
-        let state = cluster.state();
-        assert_eq!(Envelope::decode(&state.get(&item).versions[0].value).unwrap().content.entries.len(), entries);
-        assert_eq!(state.items.keys().filter(|address| *address.table() == index).count(), entries);
+        assert_eq!(cluster.envelope(&address(&cluster)).unwrap().content.entries.len(), entries);
+        assert_eq!(cluster.addresses(&cluster.definition("things").indexes[0].id).len(), entries);
     }
 }
 
@@ -386,7 +363,7 @@ fn batch_write_retries_and_never_claims_that_nothing_happened() {
         let cluster = cluster();
         on_write(&cluster, move |number, _| failing.contains(&number).then_some(Fault::Fail(code)));
         assert_eq!(failure(cluster.call("BatchWriteItem", batch_of_puts(3))), expected, "{code:?}");
-        cluster.set_hook(|_| None);
+        cluster.heal();
         cluster.advance(20 * SECOND);
         assert_eq!((0..3).filter(|name| !get(&cluster, name).is_null()).count(), applied, "{code:?}");
     }
@@ -439,22 +416,14 @@ fn index_entries_count_toward_the_quota_but_stream_records_do_not() {
     let admitted_kilobytes = |operation, request| {
         let meter = Arc::new(Meter::default());
         let requester = TestRequester { storage_quota: Some(meter.clone()), ..ADMIN };
-        cluster.run(cluster.nodes[0].call_as(&requester, operation, request)).unwrap();
+        cluster.call_as(&requester, operation, request).unwrap();
         meter.0.load(Ordering::Relaxed) / 1_000
     };
     let put = |text: &str| {
         admitted_kilobytes("PutItem", put_request(&with(key("a"), &json!({"pad": {"S": text.repeat(2_000)}}))))
     };
     let update_table = |change| cluster.call("UpdateTable", with(json!({"TableName": "things"}), &change)).unwrap();
-    let index = json!({
-        "IndexName": "by-pad",
-        "KeySchema": [{"AttributeName": "pad", "KeyType": "HASH"}],
-        "Projection": {"ProjectionType": "ALL"},
-    });
-    update_table(json!({
-        "AttributeDefinitions": [{"AttributeName": "pad", "AttributeType": "S"}],
-        "GlobalSecondaryIndexUpdates": [{"Create": index}],
-    }));
+    update_table(create_index_request("things", "by-pad", ("pad", "S")));
     assert_eq!([put("x"), put("y")], [4, 0]);
     update_table(json!({"StreamSpecification": {"StreamEnabled": true, "StreamViewType": "NEW_AND_OLD_IMAGES"}}));
     assert_eq!([put("y"), put("z"), admitted_kilobytes("DeleteItem", key_request("a"))], [0, 0, 0]);
@@ -503,11 +472,9 @@ fn request_without_memory_for_its_response_is_refused_and_changes_nothing() {
         cluster.call("PutItem", put_request(&item)).unwrap();
     }
     let before = cluster.call("GetItem", key_request("a")).unwrap();
-    let call =
-        |bytes, operation, body| cluster.run(cluster.nodes[0].call_as(&limited_requester(bytes), operation, body));
+    let call = |bytes, operation, body| cluster.call_as(&limited_requester(bytes), operation, body);
     let old = json!({"ReturnValues": "ALL_OLD"});
-    let table = key_request("a")["TableName"].as_str().unwrap().to_owned();
-    let batch = json!({"RequestItems": {&table: {"Keys": [key("a"), key("b")]}}});
+    let batch = json!({"RequestItems": {"things": {"Keys": [key("a"), key("b")]}}});
     let query = json!({"KeyConditionExpression": "pk = :a", "ExpressionAttributeValues": {":a": key("a")["pk"]}});
     for (bytes, operation, request) in [
         (1_000, "UpdateItem", with(increment(), &json!({"ReturnValues": "ALL_NEW"}))),
@@ -516,14 +483,14 @@ fn request_without_memory_for_its_response_is_refused_and_changes_nothing() {
         (1_000, "PutItem", with(create_request(), &json!({"ReturnValuesOnConditionCheckFailure": "ALL_OLD"}))),
         (1_000, "GetItem", key_request("a")),
         (1_000, "BatchGetItem", batch.clone()),
-        (1_000, "Query", with(query, &json!({"TableName": table}))),
+        (1_000, "Query", with(query, &json!({"TableName": "things"}))),
         (10, "ListTables", json!({})),
-        (2_000, "Scan", json!({"TableName": table})),
+        (2_000, "Scan", json!({"TableName": "things"})),
     ] {
         assert_eq!(failure(call(bytes, operation, request)), Some(ErrorKind::Throttling), "{operation}");
         assert_eq!(call(2_000, "GetItem", key_request("a")).unwrap(), before, "{operation}");
     }
-    assert_eq!(call(2_000, "BatchGetItem", batch).unwrap()["UnprocessedKeys"][&table]["Keys"], json!([key("b")]));
+    assert_eq!(call(2_000, "BatchGetItem", batch).unwrap()["UnprocessedKeys"]["things"]["Keys"], json!([key("b")]));
     call(1_000, "UpdateItem", increment()).unwrap();
 }
 
@@ -554,7 +521,7 @@ fn scan_of_a_small_table_skips_the_empty_partitions() {
     cluster.state().finds_empty_partitions = true;
     for count in 0..20 {
         cluster.take_requests();
-        let page = cluster.call("Scan", json!({"TableName": key_request("a")["TableName"]})).unwrap();
+        let page = cluster.call("Scan", json!({"TableName": "things"})).unwrap();
         assert_eq!(page["Count"], count);
         let listings = cluster.take_requests().iter().filter(|request| request.kind == RequestKind::Scan).count();
         assert!(count > 2 || listings <= 7 + count, "{listings} listings for {count} items");
