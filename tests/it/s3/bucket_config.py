@@ -7,8 +7,7 @@ import time
 from datetime import datetime, timezone
 from urllib.parse import urlsplit
 
-from botocore.exceptions import ClientError
-from client import client, endpoints
+from client import client, endpoints, response_of
 
 s3 = client(retries={"total_max_attempts": 1})
 SITE = {"Bucket": "site"}
@@ -22,10 +21,7 @@ def unsigned(method, target, headers=(), body=None, node=0):
 
 
 def error_code(operation, **arguments):
-    try:
-        operation(**SITE | arguments)
-    except ClientError as error:
-        return error.response["Error"]["Code"]
+    return response_of(operation, **SITE | arguments).get("Error", {}).get("Code")
 
 
 def wait_for(condition):

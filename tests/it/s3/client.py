@@ -6,6 +6,7 @@ import sys
 
 import boto3
 from botocore.config import Config
+from botocore.exceptions import ClientError
 
 *endpoints, access_key, secret_key = sys.argv[1:]
 endpoint = endpoints[0]
@@ -20,6 +21,21 @@ def client(endpoint=endpoint, **config):
         aws_secret_access_key=secret_key,
         config=Config(**{"retries": {"max_attempts": 2}, **config}),
     )
+
+
+def response_of(call, *arguments, **named):
+    """Returns the response to a request, which has an `Error` if the request has failed."""
+    try:
+        return call(*arguments, **named)
+    except ClientError as error:
+        return error.response
+
+
+def refused(code, call, **arguments):
+    """Checks that a request fails with a code. Returns the metadata of the response."""
+    response = response_of(call, **arguments)
+    assert response.get("Error", {}).get("Code") == code, f"expected {code} for {arguments}: {response}"
+    return response["ResponseMetadata"]
 
 
 def supported_operations():

@@ -2,8 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from botocore.exceptions import ClientError
-from client import client, endpoints
+from client import client, endpoints, response_of
 
 WRITERS, INCREMENTS = 9, 4
 # An SDK retry of an applied write would fail its own condition.
@@ -12,11 +11,7 @@ s3 = clients[0]
 
 
 def status(call, *arguments, **named):
-    try:
-        response = call(*arguments, **named)
-    except ClientError as error:
-        response = error.response
-    return response["ResponseMetadata"]["HTTPStatusCode"]
+    return response_of(call, *arguments, **named)["ResponseMetadata"]["HTTPStatusCode"]
 
 
 def race(write):

@@ -6,28 +6,16 @@ import tempfile
 import urllib.error
 import urllib.request
 
-from botocore.exceptions import ClientError
-from client import client
-
-
-def expect_error(code, call, **arguments):
-    try:
-        call(**arguments)
-    except ClientError as error:
-        found = error.response["Error"]["Code"]
-        assert found == code, f"expected {code}, got {found}: {error}"
-        return error.response["ResponseMetadata"]["HTTPStatusCode"]
-    raise AssertionError(f"{call} {arguments} did not fail with {code}")
-
+from client import client, refused
 
 s3 = client()
 s3.create_bucket(Bucket="photos")
 # As in Amazon S3, creating an existing bucket succeeds only in us-east-1.
 s3.create_bucket(Bucket="photos")
 elsewhere = {"LocationConstraint": "eu-central-1"}
-expect_error("BucketAlreadyOwnedByYou", s3.create_bucket, Bucket="photos", CreateBucketConfiguration=elsewhere)
-expect_error("InvalidBucketName", s3.create_bucket, Bucket="photos_2")
-expect_error("NoSuchBucket", s3.put_object, Bucket="nowhere", Key="a", Body=b"a")
+refused("BucketAlreadyOwnedByYou", s3.create_bucket, Bucket="photos", CreateBucketConfiguration=elsewhere)
+refused("InvalidBucketName", s3.create_bucket, Bucket="photos_2")
+refused("NoSuchBucket", s3.put_object, Bucket="nowhere", Key="a", Body=b"a")
 assert [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]] == ["photos"]
 assert "Status" not in s3.get_bucket_versioning(Bucket="photos")
 
@@ -42,9 +30,9 @@ for size in (0, 5, 3000, 1 << 20, 3_500_000):
 part = s3.get_object(Bucket="photos", Key="a b/\u00fc", Range="bytes=1048570-1048580")
 assert part["Body"].read() == body[1048570:1048581] and part["ContentRange"] == "bytes 1048570-1048580/3500000"
 assert s3.get_object(Bucket="photos", Key="a b/\u00fc", Range="bytes=-3")["Body"].read() == body[-3:]
-expect_error("InvalidRange", s3.get_object, Bucket="photos", Key="a b/\u00fc", Range="bytes=3500000-")
+refused("InvalidRange", s3.get_object, Bucket="photos", Key="a b/\u00fc", Range="bytes=3500000-")
 s3.put_object(Bucket="photos", Key="empty", Body=b"")
-expect_error("InvalidRange", s3.get_object, Bucket="photos", Key="empty", Range="bytes=0-")
+refused("InvalidRange", s3.get_object, Bucket="photos", Key="empty", Range="bytes=0-")
 assert s3.get_object(Bucket="photos", Key="empty", Range="bytes=-3")["Body"].read() == b""
 head = s3.head_object(Bucket="photos", Key="a b/\u00fc", Range="bytes=0-9")
 assert head["ContentLength"] == 10 and head["ResponseMetadata"]["HTTPStatusCode"] == 206
@@ -59,9 +47,9 @@ for checksum in ("CRC32", "CRC32C", "SHA1", "SHA256"):
         assert s3.head_object(Bucket="photos", Key="sum")["ContentType"] == "binary/octet-stream"
     except Exception as error:  # CRC32C needs a package that may be missing here
         assert "awscrt" in str(error) or "crt" in str(error).lower(), error
-expect_error("BadDigest", s3.put_object, Bucket="photos", Key="sum", Body=b"hello", ChecksumCRC32="AAAAAA==")
+refused("BadDigest", s3.put_object, Bucket="photos", Key="sum", Body=b"hello", ChecksumCRC32="AAAAAA==")
 
-expect_error("304", s3.head_object, Bucket="photos", Key="sum", IfNoneMatch=s3.head_object(Bucket="photos", Key="sum")["ETag"])
+refused("304", s3.head_object, Bucket="photos", Key="sum", IfNoneMatch=s3.head_object(Bucket="photos", Key="sum")["ETag"])
 
 # Multipart upload and download through boto3's transfer manager.
 with tempfile.TemporaryDirectory() as directory:
@@ -79,16 +67,16 @@ assert len(part["Body"].read()) == 21_000_000 - (2 << 23)
 # A client that downloads by parts requests the first part to learn whether more exist.
 whole = s3.get_object(Bucket="photos", Key="sum", PartNumber=1)
 assert whole["Body"].read() == b"hello" and whole["ContentRange"] == "bytes 0-4/5" and "PartsCount" not in whole
-assert expect_error("InvalidPartNumber", s3.get_object, Bucket="photos", Key="sum", PartNumber=2) == 416
+assert refused("InvalidPartNumber", s3.get_object, Bucket="photos", Key="sum", PartNumber=2)["HTTPStatusCode"] == 416
 s3.copy({"Bucket": "photos", "Key": "large"}, "photos", "copy of large")
 assert s3.get_object_tagging(Bucket="photos", Key="sum")["TagSet"] == []
 source = {"Bucket": "photos", "Key": "sum"}
-expect_error("InvalidRequest", s3.copy_object, Bucket="photos", Key="sum", CopySource=source)
+refused("InvalidRequest", s3.copy_object, Bucket="photos", Key="sum", CopySource=source)
 copied = s3.copy_object(Bucket="photos", Key="sum", CopySource=source, MetadataDirective="REPLACE", ChecksumAlgorithm="SHA1")
 assert copied["CopyObjectResult"]["ChecksumSHA1"] == "qvTGHdzF6KLavt4PO0gs2a6pQ00="
 s3.copy_object(Bucket="photos", Key="copy of sum", CopySource=source, TaggingDirective="REPLACE")
-expect_error("PreconditionFailed", s3.copy_object, Bucket="photos", Key="no", CopySource=source, CopySourceIfMatch="x")
-expect_error("NoSuchKey", s3.get_object, Bucket="photos", Key="no")
+refused("PreconditionFailed", s3.copy_object, Bucket="photos", Key="no", CopySource=source, CopySourceIfMatch="x")
+refused("NoSuchKey", s3.get_object, Bucket="photos", Key="no")
 whole = s3.get_object(Bucket="photos", Key="copy of large")["Body"].read()
 assert whole == s3.get_object(Bucket="photos", Key="large")["Body"].read()
 upload = s3.create_multipart_upload(Bucket="photos", Key="aborted")["UploadId"]
@@ -96,7 +84,7 @@ s3.upload_part(Bucket="photos", Key="aborted", UploadId=upload, PartNumber=1, Bo
 assert [found["Key"] for found in s3.list_multipart_uploads(Bucket="photos")["Uploads"]] == ["aborted"]
 assert [found["Size"] for found in s3.list_parts(Bucket="photos", Key="aborted", UploadId=upload)["Parts"]] == [1]
 s3.abort_multipart_upload(Bucket="photos", Key="aborted", UploadId=upload)
-expect_error("NoSuchUpload", s3.upload_part, Bucket="photos", Key="aborted", UploadId=upload, PartNumber=1, Body=b"x")
+refused("NoSuchUpload", s3.upload_part, Bucket="photos", Key="aborted", UploadId=upload, PartNumber=1, Body=b"x")
 
 # Pagination and common prefixes in both versions of ListObjects.
 names = sorted(f"list/{group}/{number}" for group in ("a", "b+c") for number in range(7)) + ["list/z &<"]
@@ -138,7 +126,7 @@ rest = s3.list_buckets(MaxBuckets=1, ContinuationToken=first["ContinuationToken"
 assert [page["Buckets"][0]["Name"] for page in (first, rest)] == ["letters", "photos"] and "ContinuationToken" not in rest
 s3.delete_bucket(Bucket="letters")
 
-expect_error("BucketNotEmpty", s3.delete_bucket, Bucket="photos")
+refused("BucketNotEmpty", s3.delete_bucket, Bucket="photos")
 keys = [{"Key": found["Key"]} for found in s3.list_objects_v2(Bucket="photos")["Contents"]]
 response = s3.delete_objects(Bucket="photos", Delete={"Objects": keys})
 assert len(response["Deleted"]) == len(keys) and "Errors" not in response

@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 
 from botocore import UNSIGNED, handlers, xform_name
 from botocore.exceptions import ClientError
-from client import client, supported_operations
+from client import client, refused, supported_operations
 
 # Maps each reason to patterns for `Operation.Member`. A pattern also covers the members within a structure.
 OMITTED = {
@@ -101,14 +101,9 @@ def call(operation, status=None, **arguments):
 
 def fail(code, operation, sender=s3, **arguments):
     """Checks that a request fails with a code and the status that the reference gives it. Returns the headers."""
-    try:
-        getattr(sender, xform_name(operation))(**{"Bucket": "responses"} | arguments)
-    except ClientError as error:
-        metadata = error.response["ResponseMetadata"]
-        assert error.response["Error"]["Code"] == code, (operation, error.response)
-        assert str(metadata["HTTPStatusCode"]) == (code if code.isdigit() else ERROR_STATUS[code]), error.response
-        return metadata["HTTPHeaders"]
-    raise AssertionError(f"{operation} did not fail with {code}")
+    metadata = refused(code, getattr(sender, xform_name(operation)), **{"Bucket": "responses"} | arguments)
+    assert str(metadata["HTTPStatusCode"]) == (code if code.isdigit() else ERROR_STATUS[code]), (operation, metadata)
+    return metadata["HTTPHeaders"]
 
 
 def check_objects():

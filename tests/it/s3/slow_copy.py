@@ -4,8 +4,7 @@ import hashlib
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from botocore.exceptions import ClientError
-from client import client, endpoints
+from client import client, endpoints, response_of
 
 READ_TIMEOUT = 13
 SOURCE = {"Bucket": "files", "CopySource": "files/source"}
@@ -22,10 +21,7 @@ upload = s3.create_multipart_upload(Bucket="files", Key="parts")["UploadId"]
 def slow(operation, **arguments):
     """Returns the response or the error of a copy, which must have needed the early response."""
     started = time.monotonic()
-    try:
-        response = operation(**SOURCE, **arguments)
-    except ClientError as error:
-        response = error.response
+    response = response_of(operation, **SOURCE, **arguments)
     assert time.monotonic() - started > READ_TIMEOUT, f"the links are too fast for this test: {response}"
     assert response["ResponseMetadata"]["RequestId"], response
     return response

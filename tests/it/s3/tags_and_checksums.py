@@ -6,8 +6,7 @@ import os
 import zlib
 
 import urllib3
-from botocore.exceptions import ClientError
-from client import client
+from client import client, refused
 
 s3 = client(request_checksum_calculation="when_required", parameter_validation=False)
 BUCKET = {"Bucket": "labels"}
@@ -16,15 +15,6 @@ HASHES = {
     "CRC32": lambda data: zlib.crc32(data).to_bytes(4, "big"),
     "SHA256": lambda data: hashlib.sha256(data).digest(),
 }
-
-
-def refused(code, call, **arguments):
-    try:
-        call(**arguments)
-    except ClientError as error:
-        assert error.response["Error"]["Code"] == code, error
-    else:
-        raise AssertionError(f"{arguments} did not fail with {code}")
 
 
 def tags(at):

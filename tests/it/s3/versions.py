@@ -10,9 +10,9 @@ from urllib.parse import quote
 from xml.etree import ElementTree
 
 import boto3
+import urllib3
 from botocore import UNSIGNED
-from botocore.exceptions import ClientError
-from client import client, endpoint, endpoints
+from client import client, endpoint, endpoints, response_of
 
 s3 = client()
 credentials = {"aws_access_key_id": os.environ["WRITER_KEY"], "aws_secret_access_key": os.environ["WRITER_SECRET"]}
@@ -32,14 +32,10 @@ def create(bucket):
 
 def fail(status, code, operation, **arguments):
     """Checks the error of a request, and returns its headers and its message."""
-    try:
-        operation(**arguments)
-    except ClientError as error:
-        metadata = error.response["ResponseMetadata"]
-        assert metadata["HTTPStatusCode"] == status, error.response
-        assert error.response["Error"]["Code"] in (code, str(status)), error.response
-        return metadata["HTTPHeaders"] | {"message": error.response["Error"]["Message"]}
-    raise AssertionError(f"{operation.__name__} {arguments} did not fail with {code}")
+    response = response_of(operation, **arguments)
+    metadata = response["ResponseMetadata"]
+    assert metadata["HTTPStatusCode"] == status and response["Error"]["Code"] in (code, str(status)), response
+    return metadata["HTTPHeaders"] | {"message": response["Error"]["Message"]}
 
 
 def put(target, body="", **arguments):
@@ -95,10 +91,7 @@ def check_every_write_adds_a_version():
     bodies |= {large: LARGE, put(target, "small"): b"small"}
 
     form = s3.generate_presigned_post(**target)
-    fields = (form["fields"] | {"file": "form"}).items()
-    body = "".join(f'--b\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{text}\r\n' for name, text in fields)
-    headers = {"Content-Type": "multipart/form-data; boundary=b"}
-    posted = urllib.request.urlopen(urllib.request.Request(form["url"], f"{body}--b--\r\n".encode(), headers))
+    posted = urllib3.request("POST", form["url"], fields=form["fields"] | {"file": "form"})
     bodies[posted.headers["x-amz-version-id"]] = b"form"
 
     old = target | {"VersionId": large}

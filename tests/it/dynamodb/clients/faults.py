@@ -140,17 +140,17 @@ def use_registers(client, node):
         seen = event["rev"] or seen
 
 
-def use_counter(client, node):
+def increment(client, counter):
     request = {"UpdateExpression": "ADD val :one", "ExpressionAttributeValues": {":one": number(1)}}
-    request |= {"TableName": TABLE, "Key": key("counter"), "ReturnValues": "UPDATED_NEW"}
-    while not pathlib.Path("stop").exists():
-        perform({"node": node, "kind": "add"}, lambda: client.update_item(**request)["Attributes"])
+    return client.update_item(TableName=TABLE, Key=key(counter), ReturnValues="UPDATED_NEW", **request)["Attributes"]
+
+
+def use_counter(client, node):
+    repeat(lambda: perform({"node": node, "kind": "add"}, lambda: increment(client, "counter")))
 
 
 def use_retried_counter(client, node):
     """Adds through a client with the default retries, whose attempts rotate like those behind a load balancer."""
-    request = {"UpdateExpression": "ADD val :one", "ExpressionAttributeValues": {":one": number(1)}}
-    request |= {"TableName": TABLE, "Key": key("retried"), "ReturnValues": "UPDATED_NEW"}
     # Whether each attempt of the current call may have been applied.
     attempts = []
 
@@ -164,14 +164,13 @@ def use_retried_counter(client, node):
     def add():
         attempts.clear()
         try:
-            return client.update_item(**request)["Attributes"] | {"attempts": number(len(attempts))}
+            return increment(client, "retried") | {"attempts": number(len(attempts))}
         except (BotoCoreError, ClientError) as error:
             raise (ReadTimeoutError if any(attempts) else EndpointConnectionError)(endpoint_url="all nodes") from error
 
     client.meta.events.register("before-sign.dynamodb", choose_node)
     client.meta.events.register("response-received.dynamodb", record_attempt)
-    while not pathlib.Path("stop").exists():
-        perform({"kind": "retried_add"}, add)
+    repeat(lambda: perform({"kind": "retried_add"}, add))
 
 
 def repeat(step):
