@@ -26,6 +26,21 @@ fn get(client: &DynamoDbClient, table: &str, id: u32) -> Result<Json, DynamoDbEr
     client.call("GetItem", json!({ "TableName": table, "Key": { "id": item(id)["id"] } }))
 }
 
+/// Adds a global index whose key is `attribute` of the type `kind`.
+fn create_index(client: &DynamoDbClient, table: &str, name: &str, attribute: &str, kind: &str) {
+    let index = json!({
+        "IndexName": name,
+        "KeySchema": [{ "AttributeName": attribute, "KeyType": "HASH" }],
+        "Projection": { "ProjectionType": "ALL" },
+    });
+    let request = json!({
+        "TableName": table,
+        "AttributeDefinitions": [{ "AttributeName": attribute, "AttributeType": kind }],
+        "GlobalSecondaryIndexUpdates": [{ "Create": index }],
+    });
+    client.call("UpdateTable", request).expect("failed to create the index");
+}
+
 #[test]
 fn item_written_through_one_node_is_read_through_another() {
     let (cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::SMALL);

@@ -4,6 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
 
+use super::create_index;
 use crate::support::{ClusterOptions, TestCluster};
 use crate::{poll_slowly, wait_for_slowly};
 
@@ -18,17 +19,7 @@ fn index_is_built_online_and_expired_items_leave_it() {
         let item = json!({ "id": { "S": id.to_string() }, "expires": { "N": expires.to_string() } });
         call("PutItem", json!({ "TableName": "things", "Item": item }));
     }
-    let index = json!({
-        "IndexName": "by-expiry",
-        "KeySchema": [{ "AttributeName": "expires", "KeyType": "HASH" }],
-        "Projection": { "ProjectionType": "ALL" },
-    });
-    let update = json!({
-        "TableName": "things",
-        "AttributeDefinitions": [{ "AttributeName": "expires", "AttributeType": "N" }],
-        "GlobalSecondaryIndexUpdates": [{ "Create": index }],
-    });
-    call("UpdateTable", update);
+    create_index(&clients[0], "things", "by-expiry", "expires", "N");
     let wait_for_count = |count: u32| {
         wait_for_slowly(&format!("the index has {count} items"), || {
             let page = clients[2].call("Scan", json!({ "TableName": "things", "IndexName": "by-expiry" }));

@@ -4,7 +4,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::S3Cluster;
-use crate::support::s3::S3Client;
 use crate::support::{ClusterOptions, Signal, TOKEN};
 use crate::wait_for;
 
@@ -23,8 +22,7 @@ fn run_phase(s3: &S3Cluster, phase: &str) {
 fn i3_attempts_in_the_buffers_of_a_frozen_node_undo_no_later_write() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.cluster.as_admin("table create latest --conflicts lww").expect_code(0);
-    let key = serde_json::json!({ "access_key": s3.id, "secret_key": s3.secret });
-    let frozen = S3Client::new(s3.cluster.s3_address(0), &key);
+    let frozen = s3.client();
     frozen.request("PUT", "/files", None, b"").expect(200);
 
     s3.cluster.nodes[0].signal(Signal::STOP);

@@ -43,10 +43,9 @@ impl S3Cluster {
             cluster.write_config(node, cluster.config(node) + &section);
         }
         cluster.launch();
-        let added = cluster.as_admin("access key add app --json");
-        let key = added.expect_code(0).json();
-        let text = |name: &str| key[name].as_str().expect("expected a string").to_owned();
-        Self { id: text("access_key"), secret: text("secret_key"), cluster }
+        let key = cluster.as_admin("access key add app --json").expect_code(0).json();
+        let S3Client { key_id: id, secret, .. } = S3Client::new(cluster.s3_address(0), &key);
+        Self { cluster, id, secret }
     }
 
     /// Returns the URL of a node's S3 listener.
@@ -59,9 +58,21 @@ impl S3Cluster {
         (0..self.cluster.nodes.len()).map(|node| self.endpoint(node)).collect::<Vec<_>>().join(" ")
     }
 
+    /// Returns a client of the first node.
+    fn client(&self) -> S3Client {
+        let http = HttpClient::new(self.cluster.s3_address(0));
+        S3Client { http, key_id: self.id.clone(), secret: self.secret.clone() }
+    }
+
     /// Runs a shell command with the access key in its environment.
     fn run(&self, line: &str) -> CommandOutput {
         shell_with_timeout(&format!("{}{line}", self.environment()), &self.cluster.path(""), TIMEOUT)
+    }
+
+    /// Like [`Self::run`], but in the background.
+    fn spawn(&self, line: &str, timeout: Duration) -> JoinHandle<CommandOutput> {
+        let (line, directory) = (self.environment() + line, self.cluster.path(""));
+        std::thread::spawn(move || shell_with_timeout(&line, &directory, timeout))
     }
 
     /// Returns a shell prefix that exports the access key and defines `aws` as the CLI that `.ci/deps` installs.
@@ -92,9 +103,30 @@ impl S3Cluster {
     fn spawn_script(&self, variables: &str, script: &str) -> JoinHandle<CommandOutput> {
         let script = format!("{}/tests/it/s3/{script}", env!("CARGO_MANIFEST_DIR"));
         let arguments = format!("{} {} {}", self.endpoints(), self.id, self.secret);
-        let line = format!("{}{variables} python-aws {script} {arguments}", self.environment());
-        let directory = self.cluster.path("");
-        std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT))
+        self.spawn(&format!("{variables} python-aws {script} {arguments}"), TIMEOUT)
+    }
+
+    /// Kills and restarts each node in turn. Before and after each kill, `writers` must add `writes` lines to the file
+    /// `acknowledged`.
+    fn crash_each_node(&mut self, writers: JoinHandle<CommandOutput>, writes: usize) -> JoinHandle<CommandOutput> {
+        let log = self.cluster.path("acknowledged");
+        let acknowledged = || fs::read_to_string(&log).unwrap_or_default().lines().count();
+        let wait_for_writes = || {
+            let goal = acknowledged() + writes;
+            wait_for("the writers make progress", || match acknowledged() {
+                count if count >= goal || writers.is_finished() => Ok(()),
+                count => Err(format!("{count} of {goal} writes")),
+            });
+        };
+        for node in 0..self.cluster.nodes.len() {
+            wait_for_writes();
+            self.cluster.nodes[node].kill();
+            assert!(!writers.is_finished(), "{}", writers.join().expect("the writers' thread panicked"));
+            wait_for_writes();
+            self.cluster.start_node(node);
+            self.cluster.wait_all_ready();
+        }
+        writers
     }
 }
 
@@ -155,8 +187,7 @@ fn slow_copies_outlast_the_read_timeout_and_report_their_result() {
 #[ignore = "system"]
 fn requests_survive_restarts_and_a_dead_node_but_fail_fast_without_a_majority() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
-    let key = serde_json::json!({ "access_key": s3.id, "secret_key": s3.secret });
-    let client = S3Client::new(s3.cluster.s3_address(0), &key);
+    let client = s3.client();
     let content = vec![7; 100_000];
     let write_and_read = || {
         client.request("PUT", "/media/film", None, &content).expect(200);
@@ -204,14 +235,10 @@ fn access_keys_grant_their_scope_on_every_node_until_revoked() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let key = s3.cluster.access("key add reader --json").expect_code(0).json();
     s3.cluster.access("grant reader read bucket:photos").expect_code(0);
-    let revoke = format!("key revoke {}", key["access_key"].as_str().expect("expected a string"));
 
     let aws = |node: usize, what: &str| format!("aws --endpoint-url {} s3api {what}", s3.endpoint(node));
-    let read_only_env = format!(
-        "export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}; ",
-        key["access_key"].as_str().expect("expected a string"),
-        key["secret_key"].as_str().expect("expected a string")
-    );
+    let reader = S3Client::new(s3.cluster.s3_address(0), &key);
+    let read_only_env = format!("export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}; ", reader.key_id, reader.secret);
     for bucket in ["photos", "letters"] {
         s3.run(&aws(0, &format!("create-bucket --bucket {bucket}"))).expect_code(0);
     }
@@ -222,6 +249,7 @@ fn access_keys_grant_their_scope_on_every_node_until_revoked() {
     let denied = |what: &str| s3.run(&format!("{read_only_env}{}", aws(0, what))).expect_stderr(&["AccessDenied"]);
     denied("put-object --bucket photos --key b --body client.toml");
     denied("list-objects-v2 --bucket letters");
+    let revoke = format!("key revoke {}", reader.key_id);
     s3.cluster.access(&revoke).expect_code(0);
     let revoked = s3.run(&format!("{read_only_env}{}", aws(2, "head-bucket --bucket photos")));
     assert_ne!(revoked.code, Some(0), "{revoked}");
@@ -315,15 +343,11 @@ fn back_up(fill: &str, speed: u32) {
     for node in [2, 0] {
         s3.run(&format!("head -c 60000000 /dev/urandom > tree/large{node}")).expect_code(0);
         let stored = |s3: &S3Cluster| {
-            let http = HttpClient::new(s3.cluster.s3_address(0));
-            let client = S3Client { http, key_id: s3.id.clone(), secret: s3.secret.clone() };
-            let listing = client.request("GET", "/backup?prefix=data/", None, &[]).expect(200).body;
+            let listing = s3.client().request("GET", "/backup?prefix=data/", None, &[]).expect(200).body;
             String::from_utf8_lossy(&listing).matches("<Key>").count()
         };
         let before = stored(&s3);
-        let line = format!("{}{restic} --limit-upload {speed} backup tree", s3.environment());
-        let directory = s3.cluster.path("");
-        let backup = std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT * 4));
+        let backup = s3.spawn(&format!("{restic} --limit-upload {speed} backup tree"), TIMEOUT * 4);
         poll_slowly("the backup has started", || stored(&s3)).until(|now| *now > before);
         s3.cluster.nodes[node].kill();
         assert!(!backup.is_finished(), "the backup finished before n{} was killed", node + 1);
@@ -361,24 +385,8 @@ fn concurrent_delta_lake_appends_survive_node_crashes() {
     let mut s3 = S3Cluster::start(ClusterOptions::DURABLE);
     s3.run(&format!("aws --endpoint-url {} s3 mb s3://lake", s3.endpoint(0))).expect_code(0);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/s3/delta_lake.py");
-    let line = format!("{}python-data {script} {}", s3.environment(), s3.endpoints());
-    let (directory, log) = (s3.cluster.path(""), s3.cluster.path("acknowledged"));
-    let writers = std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT));
-    let commits = || fs::read_to_string(&log).unwrap_or_default().lines().count();
-    let wait_for_commits = || {
-        let goal = commits() + COMMITS;
-        wait_for("the writers make progress", || match commits() {
-            count if count >= goal || writers.is_finished() => Ok(()),
-            count => Err(format!("{count} of {goal} commits")),
-        });
-    };
-    for node in 0..s3.cluster.nodes.len() {
-        wait_for_commits();
-        s3.cluster.nodes[node].kill();
-        wait_for_commits();
-        s3.cluster.start_node(node);
-        s3.cluster.wait_all_ready();
-    }
+    let writers = s3.spawn(&format!("python-data {script} {}", s3.endpoints()), TIMEOUT);
+    let writers = s3.crash_each_node(writers, COMMITS);
     s3.cluster.write("stop", "");
     println!("{}", writers.join().expect("the writers' thread panicked").expect_code(0).text());
 }

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 
 use super::{S3Cluster, TIMEOUT};
 use crate::http_fairness::{CONNECTIONS_MAX, prepare, raise_open_files_limit};
+use crate::support::ClusterOptions;
 use crate::support::s3::S3Client;
-use crate::support::{ClusterOptions, HttpClient};
 use crate::wait_for;
 
 const OBJECT: &str = "/media/film";
@@ -24,8 +24,7 @@ impl Fixture {
         raise_open_files_limit();
         let cluster = prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
         let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"\ntransfer_memory = \"32 MiB\"");
-        let key = serde_json::json!({ "access_key": s3.id, "secret_key": s3.secret });
-        let client = S3Client::new(s3.cluster.s3_address(0), &key);
+        let client = s3.client();
         let content: Vec<_> = (0..600_000_u32).flat_map(u32::to_le_bytes).collect();
         client.request("PUT", "/media", None, b"").expect(200);
         client.request("PUT", OBJECT, None, &content).expect(200);
@@ -70,11 +69,7 @@ impl Fixture {
 
     fn assert_new_transfers_succeed(&self) {
         self.finish_upload(&mut self.start_upload());
-        let client = S3Client {
-            http: HttpClient::new(self.client.http.address),
-            key_id: self.s3.id.clone(),
-            secret: self.s3.secret.clone(),
-        };
+        let client = self.s3.client();
         client.request("PUT", "/media/copy", Some("media/slow"), b"").expect(200);
         self.finish_download(&mut self.start_download(&client.presign("GET", "/media/copy", None), 0), 0);
     }

@@ -11,7 +11,7 @@ use crate::support::backup::{Repository, Site};
 use crate::support::cluster::{ClusterOptions, runtime};
 use crate::support::command::shell;
 use crate::support::s3::S3Client;
-use crate::{wait_for, wait_for_slowly};
+use crate::wait_for_slowly;
 
 const HOUR: i64 = 3_600;
 
@@ -100,25 +100,9 @@ fn acknowledged_versions_survive_crashes_and_gc_and_leave_nothing_once_deleted()
 
     let mut s3 = S3Cluster::start(ClusterOptions::DURABLE);
     let writers = s3.spawn_script("STEP=write", SCRIPT);
-    let log = s3.cluster.path("acknowledged");
-    let acknowledged = || fs::read_to_string(&log).unwrap_or_default().lines().count();
-    let wait_for_puts = || {
-        let goal = acknowledged() + 30;
-        wait_for("the writers make progress", || match acknowledged() {
-            count if count >= goal || writers.is_finished() => Ok(()),
-            count => Err(format!("{count} of {goal} puts")),
-        });
-    };
-    for node in 0..3 {
-        wait_for_puts();
-        s3.cluster.nodes[node].kill();
-        assert!(!writers.is_finished(), "{}", writers.join().expect("the writers' thread panicked"));
-        wait_for_puts();
-        s3.cluster.start_node(node);
-        s3.cluster.wait_all_ready();
-    }
-    writers.join().expect("the writers' thread panicked").expect_code(0);
-    assert_eq!(acknowledged(), PUTS);
+    s3.crash_each_node(writers, 30).join().expect("the writers' thread panicked").expect_code(0);
+    let acknowledged = fs::read_to_string(s3.cluster.path("acknowledged")).expect("the log exists");
+    assert_eq!(acknowledged.lines().count(), PUTS);
     // A scan lists the tombstones of chunks until they are purged.
     s3.cluster.as_admin("cluster set purge_after=3s --allow-repeated-writes").expect_code(0);
 

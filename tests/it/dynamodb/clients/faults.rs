@@ -16,6 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::environment;
+use crate::dynamodb::create_index;
 use crate::rebalance::{change, wait_until_done};
 use crate::support::backup::Repository;
 use crate::support::dynamodb::DynamoDbClient;
@@ -270,20 +271,6 @@ fn slot_checker_finds_an_item_that_returns_after_its_delete() {
     assert!(is_slot_linearizable(&[&put, &call(2, "swap", None, None, "lost"), &read]));
 }
 
-fn create_index(client: &DynamoDbClient, table: &str) {
-    let index = json!({
-        "IndexName": "colors",
-        "KeySchema": [{ "AttributeName": "color", "KeyType": "HASH" }],
-        "Projection": { "ProjectionType": "ALL" },
-    });
-    let request = json!({
-        "TableName": table,
-        "AttributeDefinitions": [{ "AttributeName": "color", "AttributeType": "S" }],
-        "GlobalSecondaryIndexUpdates": [{ "Create": index }],
-    });
-    client.call("UpdateTable", request).expect("failed to create the index");
-}
-
 /// Kills `node` while `victim`, its client, runs transactions. If that leaves a pending one, returns the time from the
 /// kill until `survivor` has written each of the items.
 fn kill_during_transactions(
@@ -345,7 +332,7 @@ fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
 
     // One of the nodes is the first owner of the counter, and one runs the backfill.
     clients[0].create_table("locked");
-    create_index(&clients[0], "receipts");
+    create_index(&clients[0], "receipts", "colors", "color", "S");
     let mut blocked = None;
     for kill in 0..KILLS_MAX {
         let node = kill % MEMBERS.len();
@@ -398,7 +385,7 @@ fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
     cluster.nodes.extend(spare_nodes.into_iter().take(1));
     cluster.start_node(3);
     change(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
-    create_index(&clients[1], "accounts");
+    create_index(&clients[1], "accounts", "colors", "color", "S");
     for table in ["accounts", "receipts"] {
         backup(&cluster, &repository, &format!("restore latest --dynamodb-table {table} --as restored-{table} --yes"));
     }
