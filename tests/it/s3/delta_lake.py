@@ -47,4 +47,6 @@ if __name__ == "__main__":
         table = DeltaTable(TABLE, storage_options=options(node))
         lost = acknowledged - set(table.to_pyarrow_table()["row"].to_pylist())
         assert not lost, f"lost commits: {sorted(lost)}"
-    print(f"{len(acknowledged)} acknowledged commits, {table.version() + 1} versions")
+    print(f"{len(acknowledged)} acknowledged commits, {table.version() + 1} versions", flush=True)
+    # pyarrow's threads sometimes abort the process while the interpreter shuts down.
+    os._exit(0)

@@ -37,16 +37,14 @@ assert s3.get_object(Bucket="photos", Key="empty", Range="bytes=-3")["Body"].rea
 head = s3.head_object(Bucket="photos", Key="a b/\u00fc", Range="bytes=0-9")
 assert head["ContentLength"] == 10 and head["ResponseMetadata"]["HTTPStatusCode"] == 206
 assert len(head["ResponseMetadata"]["RequestId"]) == 16
-for checksum in ("CRC32", "CRC32C", "SHA1", "SHA256"):
-    try:
-        response = s3.put_object(Bucket="photos", Key="sum", Body=b"hello", ChecksumAlgorithm=checksum)
-        kept = s3.head_object(Bucket="photos", Key="sum", ChecksumMode="ENABLED")
-        assert kept["Checksum" + checksum] == response["Checksum" + checksum]
-        assert s3.list_objects_v2(Bucket="photos", Prefix="sum")["Contents"][0]["ChecksumAlgorithm"] == [checksum]
-        assert s3.get_object(Bucket="photos", Key="sum", ChecksumMode="ENABLED")["Body"].read() == b"hello"
-        assert s3.head_object(Bucket="photos", Key="sum")["ContentType"] == "binary/octet-stream"
-    except Exception as error:  # CRC32C needs a package that may be missing here
-        assert "awscrt" in str(error) or "crt" in str(error).lower(), error
+# botocore cannot compute the other checksums. `response_fields.py` covers them.
+for checksum in ("CRC32", "SHA1", "SHA256"):
+    response = s3.put_object(Bucket="photos", Key="sum", Body=b"hello", ChecksumAlgorithm=checksum)
+    kept = s3.head_object(Bucket="photos", Key="sum", ChecksumMode="ENABLED")
+    assert kept["Checksum" + checksum] == response["Checksum" + checksum]
+    assert s3.list_objects_v2(Bucket="photos", Prefix="sum")["Contents"][0]["ChecksumAlgorithm"] == [checksum]
+    assert s3.get_object(Bucket="photos", Key="sum", ChecksumMode="ENABLED")["Body"].read() == b"hello"
+    assert s3.head_object(Bucket="photos", Key="sum")["ContentType"] == "binary/octet-stream"
 refused("BadDigest", s3.put_object, Bucket="photos", Key="sum", Body=b"hello", ChecksumCRC32="AAAAAA==")
 
 refused("304", s3.head_object, Bucket="photos", Key="sum", IfNoneMatch=s3.head_object(Bucket="photos", Key="sum")["ETag"])
