@@ -19,7 +19,7 @@
 //!
 //! # Limitations
 //!
-//! - Only nodes know which certificates are revoked. Clients accept any node certificate of the cluster.
+//! - A client accepts any node certificate of the cluster until a node has sent it the revocations.
 //! - webpki does not check the validity period of a trust anchor, so an expired CA still verifies. This is harmless
 //!   because [`authority`] never issues a leaf certificate that outlives its CA.
 //!

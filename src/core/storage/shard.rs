@@ -245,8 +245,7 @@ impl<'db> ShardStorage<'db> {
         changes
     }
 
-    /// Requests an fsync of all commits up to `sequence`. [`ShardCallbacks::durable`] reports the completion. With
-    /// `interval` durability, the fsync waits for the end of the interval.
+    /// Requests an fsync of all commits up to `sequence`. [`ShardCallbacks::durable`] reports the completion.
     ///
     /// # Panics
     /// Panics if `sequence` has not been committed yet.
@@ -284,7 +283,7 @@ impl<'db> ShardStorage<'db> {
         }
     }
 
-    /// Returns the size, capacity, hits and misses of this shard's item cache.
+    /// Returns the size, hits and misses of this shard's item cache.
     #[must_use]
     pub fn item_cache_stats(&self) -> ItemCacheStats {
         self.item_cache.stats()
