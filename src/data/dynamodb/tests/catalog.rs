@@ -262,7 +262,8 @@ fn table_that_is_created_again_has_none_of_the_old_items() {
     for is_buggy in [false, true] {
         let cluster = cluster();
         cluster.inject_bug(is_buggy.then_some(InjectedBug::ReuseTableId));
-        cluster.state().put(address(&cluster), "value");
+        let address = address(&cluster);
+        cluster.state().put(address, "value");
         cluster.call("DeleteTable", things()).unwrap();
         cluster.call("CreateTable", create_request()).unwrap();
         assert_eq!(cluster.addresses(&cluster.definition("things").id).len(), usize::from(is_buggy));

@@ -105,7 +105,9 @@ fn attempts_in_one_batch_count_once() {
 fn retried_delete_returns_the_old_item_and_spares_a_new_one() {
     for bug in [None, Some(InjectedBug::DeleteDropsReceipts)] {
         let cluster = cluster();
-        cluster.inject_bug(bug);
+        if let Some(bug) = bug {
+            cluster.nodes[1].database.inject_bug(bug);
+        }
         let old = sized_item("a", 5_000);
         let options = json!({"ConditionExpression": "attribute_exists(pk)", "ReturnValues": "ALL_OLD"});
         let delete = |attempt| send(&cluster, 1, attempt, "DeleteItem", with(key_request("a"), &options));
