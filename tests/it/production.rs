@@ -1,4 +1,4 @@
-//! Runs the commands under "Three-node cluster" and "Other clients" in `src/docs/operate/install.md` verbatim, those
+//! Runs the commands of `src/docs/operate/install.md` verbatim, from "Three-node cluster" to "Load test", those
 //! under "Cluster changes" in `src/docs/operate/runbook.md`, and those under "Scheduling with systemd" in
 //! `src/docs/operate/backup.md`. Each server is a container with its own systemd, and uses the real package and unit
 //! files.
@@ -216,7 +216,7 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     let runbook = page("src/docs/operate/runbook.md");
     let backup = commands(&page("src/docs/operate/backup.md"), "Scheduling with systemd");
     let https = commands(&page("src/docs/operate/port-443.md"), "systemd");
-    let clients = commands(&install_guide, "Other clients");
+    let clients = [commands(&install_guide, "Other clients"), commands(&install_guide, "Load test")].concat();
     let commands = commands(&install_guide, "Three-node cluster");
     assert!((5..=COMMANDS_MAX).contains(&commands.len()), "{} commands: {commands:#?}", commands.len());
     let directory = tempfile::tempdir().expect("create a temporary directory");
@@ -259,6 +259,7 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     has("\nb'hello'\n", 1);
     has("/v1/kv/default/greeting\nhello", 1);
     has("--profile client.toml get greeting\nhello", 1);
+    has("0 wrong, 0 stale", 1);
     for needles in ["Type=notify", "ActiveState=active", "SubState=running", "WatchdogUSec=30s"] {
         has(needles, 3);
     }

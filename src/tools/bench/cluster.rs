@@ -161,7 +161,7 @@ impl LocalCluster {
             Api::S3 => (self.addresses.clone(), Authentication::S3(self.create_access_key().await?)),
         };
         let urls = addresses.iter().map(|address| format!("http://{address}")).collect();
-        Ok(Some(Endpoints { urls, ca: None, authentication }))
+        Ok(Some(Endpoints { urls, ca: None, client_certificate: None, authentication }))
     }
 
     /// Applies a change of the access policy on every node.

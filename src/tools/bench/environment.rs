@@ -39,7 +39,7 @@ impl LocalServers {
     /// Finds the local processes that listen on the given TCP addresses.
     #[must_use]
     pub fn discover_listeners(addresses: &[HostPort]) -> Self {
-        let nodes = addresses.iter().map(|address| (format!("port {}", address.port()), address));
+        let nodes = (1..).zip(addresses).map(|(number, address)| (format!("server {number}"), address));
         let mut servers = Self::find(nodes.collect(), &SocketTable::tcp());
         if !servers.monitored.is_empty() {
             servers.warnings.push("only the processes behind --endpoint count as servers in the CPU time".to_owned());

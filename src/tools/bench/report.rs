@@ -205,7 +205,7 @@ impl fmt::Display for ClusterInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions } = self;
         if *nodes == 0 {
-            return f.write_str("the servers at --endpoint");
+            return f.write_str("servers of unknown size and settings");
         }
         write!(
             f,

@@ -22,7 +22,7 @@ use quorate_protocol::types::{Address, TableName, WriteId};
 use serde::{Deserialize, Serialize};
 pub use signer::{AccessKey, Signer};
 use web_client::WebClient;
-pub use web_client::{Authentication, Endpoints};
+pub use web_client::{Authentication, ClientCertificate, Endpoints};
 
 use crate::error::{LoadError, StoreError};
 use crate::item_state::is_benchmark_key;

@@ -173,8 +173,8 @@ fn collect_warnings(run: &RunReport, counters: WriteCounters, cores: usize) -> V
             let longest = late_max_us as f64 / 1000.0;
             warnings.push(format!(
                 "the load generator was behind its schedule of {offered:.0}/s for {:.1} % of the requests (by up \
-                 to {longest:.0} ms, {unsent} never sent): the cluster or the generator cannot sustain this rate; \
-                 the latencies include the delay",
+                 to {longest:.0} ms, {unsent} never sent): it lacked CPU time, or had reached --in-flight; the \
+                 latencies include the delay",
                 behind * 100.0
             ));
         }

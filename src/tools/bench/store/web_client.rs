@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject as _};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 use super::signer::{AccessKey, Signer};
@@ -44,8 +44,19 @@ pub struct Endpoints {
     pub urls: Vec<String>,
     /// A PEM file of trusted certificates. Without one, those of the system are trusted.
     pub ca: Option<PathBuf>,
+    /// The certificate that identifies the client to servers with TLS.
+    pub client_certificate: Option<ClientCertificate>,
     /// The API and its credentials.
     pub authentication: Authentication,
+}
+
+/// The PEM files of a client's certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCertificate {
+    /// The certificate chain.
+    pub certificate: PathBuf,
+    /// The private key.
+    pub key: PathBuf,
 }
 
 /// An API over HTTP with its credentials.
@@ -140,7 +151,7 @@ impl WebClient {
             return Err(SettingsError::field("endpoint", "a token is sent to other hosts only over https").into());
         }
         let has_tls = servers.iter().any(|server| server.has_tls);
-        let tls = has_tls.then(|| tls_connector(endpoints.ca.as_deref())).transpose()?;
+        let tls = has_tls.then(|| tls_connector(endpoints)).transpose()?;
         let signer = match &endpoints.authentication {
             Authentication::Http(_) => None,
             Authentication::DynamoDb(key) | Authentication::S3(key) => Some(Signer::new(key.clone())),
@@ -264,11 +275,13 @@ async fn handshake(
     Ok(sender)
 }
 
-fn tls_connector(ca: Option<&Path>) -> Result<TlsConnector, SettingsError> {
-    let certificates = match ca {
-        Some(path) => CertificateDer::pem_file_iter(path)
-            .and_then(Iterator::collect)
-            .map_err(|error| SettingsError::field("ca", format!("cannot read {}: {error}", path.display())))?,
+fn tls_connector(endpoints: &Endpoints) -> Result<TlsConnector, SettingsError> {
+    let unreadable = |field, path: &Path, error: pem::Error| {
+        SettingsError::field(field, format!("cannot read {}: {error}", path.display()))
+    };
+    let read_chain = |path: &Path| CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    let certificates = match &endpoints.ca {
+        Some(path) => read_chain(path).map_err(|error| unreadable("ca", path, error))?,
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();
@@ -276,10 +289,18 @@ fn tls_connector(ca: Option<&Path>) -> Result<TlsConnector, SettingsError> {
     if roots.is_empty() {
         return Err(SettingsError::field("ca", "found no trusted certificate; name the PEM file of the CA"));
     }
-    let config = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
-        .with_root_certificates(roots)
-        .with_no_client_auth();
+        .with_root_certificates(roots);
+    let config = match &endpoints.client_certificate {
+        None => builder.with_no_client_auth(),
+        Some(ClientCertificate { certificate, key }) => {
+            let chain = read_chain(certificate).map_err(|error| unreadable("profile", certificate, error))?;
+            let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unreadable("profile", key, error))?;
+            let config = builder.with_client_auth_cert(chain, key);
+            config.map_err(|error| SettingsError::field("profile", format!("invalid certificate or key: {error}")))?
+        }
+    };
     Ok(TlsConnector::from(Arc::new(config)))
 }

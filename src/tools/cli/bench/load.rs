@@ -51,7 +51,8 @@ pub(super) struct LoadArgs {
     #[arg(long, value_name = "N")]
     in_flight: Option<usize>,
     /// Send this many requests per second regardless of replies (open loop), and measure latency from each request's
-    /// intended send time. Without a rate, each reply triggers the next request (closed loop).
+    /// intended send time. Without a rate, each reply triggers the next request (closed loop). The rate does not
+    /// limit the first write of each key, which precedes the run.
     #[arg(long, value_name = "PER_SECOND")]
     pub(super) rate: Option<f64>,
     /// Send requests at random times that average --rate, like independent users, instead of at even intervals.

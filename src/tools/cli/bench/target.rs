@@ -15,7 +15,7 @@ use quorate_bench::observer::{MonitoredProcess, RunObserver};
 use quorate_bench::report::{ClusterInfo, RunReport};
 use quorate_bench::run::Preparation;
 use quorate_bench::settings::RunSettings;
-use quorate_bench::store::{AccessKey, Api, Authentication, Endpoints, Store};
+use quorate_bench::store::{AccessKey, Api, Authentication, ClientCertificate, Endpoints, Store};
 use quorate_client::Client;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -76,8 +76,8 @@ pub(super) struct TargetArgs {
     #[command(flatten)]
     cluster: LocalClusterArgs,
     /// URLs of the servers for --api, separated by commas. Any compatible server works. The credentials are taken from
-    /// QUORATE_TOKEN, or from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN [default for http: those
-    /// in the client profile].
+    /// QUORATE_TOKEN, or from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN [default for http: the
+    /// URLs and the certificate in the client profile].
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     #[expect(clippy::doc_markdown, reason = "this is help text")]
     endpoint: Vec<String>,
@@ -157,12 +157,18 @@ impl TargetArgs {
                 region: region.unwrap_or_else(|| "us-east-1".to_owned()),
             })
         };
+        let token = variable("QUORATE_TOKEN");
         let mut ca = self.ca.clone();
+        let mut client_certificate = None;
         let urls = match api {
             Api::Native => return Ok(None),
             Api::Http if self.endpoint.is_empty() => {
                 let profile = connector.profile()?;
                 ca.get_or_insert(profile.tls.ca);
+                if token.is_none() {
+                    client_certificate =
+                        Some(ClientCertificate { certificate: profile.tls.certificate, key: profile.tls.key });
+                }
                 profile.http
             }
             Api::Http | Api::DynamoDb | Api::S3 => self.endpoint.clone(),
@@ -171,11 +177,11 @@ impl TargetArgs {
             return Err(UsageError(format!("--api {api} needs the URL of a server in --endpoint, or --local")).into());
         }
         let authentication = match api {
-            Api::Native | Api::Http => Authentication::Http(variable("QUORATE_TOKEN")),
+            Api::Native | Api::Http => Authentication::Http(token),
             Api::DynamoDb => Authentication::DynamoDb(access_key()?),
             Api::S3 => Authentication::S3(access_key()?),
         };
-        Ok(Some(Endpoints { urls, ca, authentication }))
+        Ok(Some(Endpoints { urls, ca, client_certificate, authentication }))
     }
 }
 
