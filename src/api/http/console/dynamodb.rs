@@ -96,7 +96,7 @@ fn typed(value: &Json) -> (&str, &Json) {
     value.as_object().and_then(|object| object.iter().next()).map_or(("", value), |(kind, content)| (kind, content))
 }
 
-/// Formats an attribute value without its types. A set is in double angle brackets, as in PartiQL.
+/// Formats an attribute value without its types. A set is in double angle brackets, as in `PartiQL`.
 fn untyped(value: &Json) -> String {
     let join = |parts: Vec<String>| parts.join(", ");
     match typed(value) {
