@@ -106,13 +106,13 @@ impl S3Cluster {
         self.spawn(&format!("{variables} python-aws {script} {arguments}"), TIMEOUT)
     }
 
-    /// Kills and restarts each node in turn. Before and after each kill, `writers` must add `writes` lines to the file
+    /// Kills and restarts each node in turn. Before and after each kill, `writers` must add `step` lines to the file
     /// `acknowledged`.
-    fn crash_each_node(&mut self, writers: JoinHandle<CommandOutput>, writes: usize) -> JoinHandle<CommandOutput> {
+    fn crash_each_node(&mut self, writers: JoinHandle<CommandOutput>, step: usize) -> JoinHandle<CommandOutput> {
         let log = self.cluster.path("acknowledged");
         let acknowledged = || fs::read_to_string(&log).unwrap_or_default().lines().count();
         let wait_for_writes = || {
-            let goal = acknowledged() + writes;
+            let goal = acknowledged() + step;
             wait_for("the writers make progress", || match acknowledged() {
                 count if count >= goal || writers.is_finished() => Ok(()),
                 count => Err(format!("{count} of {goal} writes")),
