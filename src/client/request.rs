@@ -255,8 +255,8 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Gives a restored value its original write timestamp ([`Value::hlc`]). Attribute maps, wide-column cells and
-    /// objects use this timestamp to order writes.
+    /// Gives a restored value its original write timestamp ([`crate::Value::hlc`]). Attribute maps, wide-column cells
+    /// and objects use this timestamp to order writes.
     ///
     /// The time must not be zero or in the future. It has no effect on which versions the write replaces. The write
     /// needs `admin` access to the table.
