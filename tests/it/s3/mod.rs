@@ -71,7 +71,8 @@ impl S3Cluster {
 
     /// Like [`Self::run`], but in the background.
     fn spawn(&self, line: &str, timeout: Duration) -> JoinHandle<CommandOutput> {
-        let (line, directory) = (self.environment() + line, self.cluster.path(""));
+        let line = self.environment() + line;
+        let directory = self.cluster.path("");
         std::thread::spawn(move || shell_with_timeout(&line, &directory, timeout))
     }
 

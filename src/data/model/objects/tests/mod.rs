@@ -155,7 +155,8 @@ fn replaced_object_stays_readable_for_the_grace_period() {
     let fixture = Fixture::new();
     let (old, new) = (bytes(2_500_000, 1), bytes(2_500_000, 2));
     fixture.put("a", &old).unwrap();
-    let (early, late) = (fixture.open(), fixture.open());
+    let early = fixture.open();
+    let late = fixture.open();
     fixture.put("a", &new).unwrap();
     assert_eq!(fixture.collect_garbage().chunks, 0);
     assert!(read(early, 0..u64::MAX).unwrap() == old);
@@ -168,7 +169,8 @@ fn replaced_object_stays_readable_for_the_grace_period() {
 
 #[test]
 fn slow_download_keeps_a_deleted_object_until_its_lease_ends() {
-    let (fixture, content) = (Fixture::new(), bytes(20 * CHUNK_BYTES, 1));
+    let fixture = Fixture::new();
+    let content = bytes(20 * CHUNK_BYTES, 1);
     fixture.put("a", &content).unwrap();
     let mut download = fixture.open().read(0..u64::MAX);
     for (number, expected) in content.chunks(CHUNK_BYTES).enumerate() {
