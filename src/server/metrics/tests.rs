@@ -8,11 +8,12 @@ use quorate_dynamodb_http::{DynamoDbStats, OperationStats};
 use quorate_frontend::{HttpStats, RouteStats};
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_protocol::membership;
+use quorate_protocol::ring::ReplicaRole;
 use quorate_protocol::types::{Histogram, Instant, NodeId, PartitionId};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
 use quorate_report::findings::{FindingKind, Severity};
 use quorate_s3::ObjectStats;
-use quorate_shard::{Counters, RequestStats};
+use quorate_shard::{Counters, MoveStatus, RequestStats};
 use quorate_storage::StorageStats;
 use quorate_transport::QuicStats;
 
@@ -85,6 +86,7 @@ fn shard() -> ShardReport {
     let mut round_trips = Histogram::default();
     round_trips.record_time(Duration::from_micros(300));
     request_stats.round_trips = vec![Histogram::default(), round_trips];
+    let partition = PartitionId::new(7);
     ShardReport {
         links: vec![PeerLinkStats {
             peer: quorate_protocol::view::PeerIndex::new(1),
@@ -95,7 +97,11 @@ fn shard() -> ShardReport {
         counters,
         request_stats,
         background_share: 0.25,
-        in_sync: vec![(PartitionId::new(7), Some(Instant::default()))],
+        in_sync: vec![(partition, Some(Instant::default()))],
+        moves: vec![
+            MoveStatus { partition, role: ReplicaRole::Learner, waits_for: vec![NodeId::new(2)], is_pinned: false },
+            MoveStatus { partition, role: ReplicaRole::Owner, waits_for: Vec::new(), is_pinned: false },
+        ],
         ..ShardReport::default()
     }
 }
@@ -202,6 +208,9 @@ fn rendered_metrics_sum_all_shards() {
         "quorate_replica_round_trip_seconds_count{peer=\"n2\"} 2",
         "quorate_partition_repair_age_seconds{partition=\"p0007\"} 12",
         "quorate_partition_bytes{partition=\"p0007\"} 900",
+        "quorate_partitions_moving{role=\"learner\"} 2",
+        "quorate_partitions_moving{role=\"leaving\"} 0",
+        "quorate_moves_waiting{peer=\"n2\"} 2",
         "quorate_members{state=\"unreachable\"} 1",
         "quorate_http_requests_total{route=\"/metrics\",status=\"2xx\"} 5",
         "quorate_certificate_not_after_seconds{certificate=\"ca\"} 2000000000",

@@ -378,8 +378,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn temporary_directory_is_private() {
+    fn temporary_directory_is_private_and_removed_on_drop() {
         let dir = create_private_dir(None).unwrap();
-        assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o777, 0o700);
+        let path = dir.path().to_owned();
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
+        drop(dir);
+        assert!(!path.exists());
     }
 }

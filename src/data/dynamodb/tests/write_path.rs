@@ -323,7 +323,9 @@ fn write_that_outlasts_its_lease_adds_the_entry_of_a_new_index() {
             cluster.advance(20 * SECOND);
         }
         assert_eq!(cluster.envelope(&address(&cluster)).unwrap().content.entries.len(), entries);
-        assert_eq!(cluster.addresses(&cluster.definition("things").indexes[0].id).len(), entries);
+        // Count tombstones too, so that an entry that was written and deleted again does not pass.
+        let index = cluster.definition("things").indexes[0].id.storage().clone();
+        assert_eq!(cluster.state().items.keys().filter(|address| *address.table() == index).count(), entries);
     }
 }
 
