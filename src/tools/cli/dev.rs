@@ -168,11 +168,12 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<CommandOutcome> {
         ));
     }
     let ephemeral = temporary.is_some();
-    dev::run(&options, |cluster| print_queued(&banner(cluster, &options, ephemeral)))?;
-    print_queued("stopped; all acknowledged writes are on disk\n");
+    let result = dev::run(&options, |cluster| print_queued(&banner(cluster, &options, ephemeral)));
     if let Some(Err(error)) = temporary.map(TempDir::close) {
         tracing::warn!(%error, "failed to remove the temporary directory");
     }
+    result?;
+    print_queued("stopped; all acknowledged writes are on disk\n");
     Ok(CommandOutcome::Success)
 }
 
