@@ -1,7 +1,5 @@
 //! Repository checks that neither the compiler nor clippy can make.
 
-#![expect(clippy::panic, reason = "clippy exempts only functions marked #[test]")]
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;

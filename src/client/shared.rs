@@ -207,7 +207,7 @@ fn order_write_id(id: WriteId, latest: &AtomicU64) -> WriteId {
     let start = millis * 1_000 + id.caller() / 1_000 % 500;
     let next = |latest: u64| if latest / 1_000 == millis { millis * 1_000 + (latest + 1) % 1_000 } else { start };
     let (Ok(previous) | Err(previous)) =
-        latest.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |previous| Some(next(previous)));
+        latest.try_update(Ordering::Relaxed, Ordering::Relaxed, |previous| Some(next(previous)));
     id.with_microsecond(next(previous))
 }
 

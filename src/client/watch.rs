@@ -96,7 +96,6 @@ impl WatchBuilder {
     ///
     /// # Errors
     /// Fails if the table is internal, the prefix is too long, or the cursor belongs to another watch.
-    #[expect(clippy::result_large_err, reason = "a watch is larger than the error")]
     pub fn start(self) -> Result<Watch<ClientItemStore>, WatchError<ClientError>> {
         Watch::new(self.store, self.table, self.prefix, self.start)
     }

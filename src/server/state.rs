@@ -281,7 +281,7 @@ impl NodeShared {
 
     /// Returns the ID of the current layout, or the default one if this node has not joined a cluster yet.
     pub(crate) fn layout_id(&self) -> LayoutId {
-        self.view().map(|view| view.layout.id()).unwrap_or_default()
+        self.view().map_or_default(|view| view.layout.id())
     }
 
     /// Queues an input for every shard.
@@ -526,9 +526,9 @@ impl NodeShared {
             generation: self.generation,
             formats: NodeFormats {
                 supported: self.build.format_level,
-                cluster: self.metadata().map(|metadata| metadata.formats()).unwrap_or_default(),
+                cluster: self.metadata().map_or_default(|metadata| metadata.formats()),
             },
-            peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
+            peers: view.map_or_default(|view| self.peers(&view)),
             s3_plain_http: self.config.s3.as_ref().is_some_and(|s3| s3.tls.exposes_plain_http(s3.listen)),
             resolve_errors: self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             backups: self.backups.status(self.peer_clocks.corrected_wall_time(self.clock.now())),
@@ -571,7 +571,7 @@ impl NodeShared {
             certificate_reload_failing: self.cert_reload.is_failing()
                 || s3.iter().chain(&dynamodb).any(|listener| listener.is_reload_failing),
             expiring_credentials,
-            down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
+            down_for: self.gossip().map_or_default(Gossip::down_for),
             faults: health.faults,
             disk_failed_for: health.disk_failed_for,
             moves_idle_for: health.moves_idle_for,
@@ -703,7 +703,7 @@ impl NodeShared {
                     unverified: report.unverified_partitions.contains(&partition)
                         || report.replicas.majority_losses.contains(&partition),
                     is_moving: moving.is_some(),
-                    waits_for: moving.map(|movement| movement.waits_for.clone()).unwrap_or_default(),
+                    waits_for: moving.map_or_default(|movement| movement.waits_for.clone()),
                 }
             }));
         }
@@ -720,7 +720,7 @@ impl NodeShared {
     fn round_trips(&self, view: Option<&View>) -> Vec<(String, Duration)> {
         let links = self.links();
         let peers = links.iter().filter_map(|(node, link)| Some((*node, link.peer()?)));
-        let name = |node| view.map(|view| view.roster.name_of(node)).unwrap_or_default();
+        let name = |node| view.map_or_default(|view| view.roster.name_of(node));
         peers.map(|(node, peer)| (name(node), peer.connection().rtt())).collect()
     }
 

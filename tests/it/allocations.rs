@@ -3,8 +3,6 @@
 //! A change of 2% in CPU time is lost in the noise, but a count is not. The nodes run in this process, which must run
 //! no other test. The client repeats one request at a time without allocating, and the median hides background work.
 
-#![expect(clippy::unwrap_used, reason = "the helpers belong to one test")]
-
 use std::alloc::System;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

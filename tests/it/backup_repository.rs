@@ -220,7 +220,7 @@ struct ChildGuard(Child);
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).map(drop).unwrap_or_default();
+        self.0.kill().and_then(|()| self.0.wait()).map_or_default(drop);
     }
 }
 

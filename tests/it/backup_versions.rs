@@ -1,7 +1,5 @@
 //! Backups, restores and losses of versioned buckets.
 
-#![expect(clippy::unwrap_used, reason = "the helpers belong to the tests of this file")]
-
 use std::fs;
 use std::time::{Duration, SystemTime};
 

@@ -51,7 +51,7 @@ pub(crate) fn title(panel: &Json) -> &str {
 
 /// Returns the query expressions of a panel.
 pub(crate) fn expressions(panel: &Json) -> Vec<&str> {
-    let targets = panel["targets"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let targets = panel["targets"].as_array().map_or_default(Vec::as_slice);
     targets.iter().filter_map(|target| target["expr"].as_str()).collect()
 }
 

@@ -253,9 +253,9 @@ fn expiring_certificates_and_other_neglect_are_reported() {
     for line in ["critical (node_certificate_expiring): the certificate of n1", "warning (ca_expiring)"] {
         assert!(status.contains(line), "{status}");
     }
-    for node in 0..3 {
-        cluster.nodes[node].wait_for_log("the certificate of n1 expires in 1d");
-        let log = cluster.nodes[node].wait_for_log("the CA certificate expires in 19d");
+    for node in &mut cluster.nodes[..3] {
+        node.wait_for_log("the certificate of n1 expires in 1d");
+        let log = node.wait_for_log("the CA certificate expires in 19d");
         assert_eq!(log.matches("the CA certificate expires").count(), 1, "{log}");
     }
     // Only an administrator learns whose credentials expire.

@@ -68,7 +68,7 @@ fn put_with_token(token: Option<&str>, address: SocketAddr, target: &str, value:
 
 /// Encodes a PUT request with a `Content-Length` of `length`. The body `value` may be shorter.
 fn put_request(token: Option<&str>, target: &str, length: usize, value: &[u8]) -> Vec<u8> {
-    let authorization = token.map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default();
+    let authorization = token.map_or_default(|token| format!("Authorization: Bearer {token}\r\n"));
     let header = format!(
         "PUT {target} HTTP/1.1\r\nHost: localhost\r\n{authorization}Connection: close\r\n\
          Content-Length: {length}\r\n\r\n"

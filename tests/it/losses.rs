@@ -64,8 +64,8 @@ fn object_without_an_intact_chunk_is_named_until_the_loss_is_accepted() {
     assert!(!status.contains("photos") && !status.contains("restart n"), "{status}");
     assert!((0..3).any(|node| cluster.http(node).metric("quorate_lost_items") > 0.0));
 
-    for node in 0..3 {
-        cluster.nodes[node].terminate();
+    for node in &mut cluster.nodes[..3] {
+        node.terminate();
     }
     (0..4).for_each(|node| cluster.start_node(node));
     cluster.wait_ready(&[0, 1, 2]);

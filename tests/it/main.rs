@@ -6,8 +6,6 @@
 //!
 //! `support` has the fixtures. Each other module tests one topic, which its first comment describes.
 
-#![expect(clippy::panic, reason = "test helpers fail by panicking, but clippy exempts only #[test] functions")]
-
 mod http_fairness;
 mod http_proxy;
 mod http_tables;

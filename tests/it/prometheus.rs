@@ -93,7 +93,7 @@ impl Prometheus {
 impl Drop for Prometheus {
     fn drop(&mut self) {
         // Ignore errors, because the process may already have exited.
-        self.child.kill().and_then(|()| self.child.wait()).map(drop).unwrap_or_default();
+        self.child.kill().and_then(|()| self.child.wait()).map_or_default(drop);
     }
 }
 

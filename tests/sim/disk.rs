@@ -466,7 +466,7 @@ impl SimDisk {
 
     /// Reads one page of a partition's item keys from the simulated disk.
     pub(crate) fn scan(&self, partition: PartitionId, range: &ScanRange) -> ScanPage {
-        self.committed.get(&partition).map(|map| range.read(&mut MapCursor::new(map))).unwrap_or_default()
+        self.committed.get(&partition).map_or_default(|map| range.read(&mut MapCursor::new(map)))
     }
 
     /// Lists a page of the digest index for a shard.

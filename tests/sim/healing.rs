@@ -234,11 +234,7 @@ pub(crate) fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
                 .map(|partition| (partition, 1))
                 .collect(),
             disks: vec![DiskUsage { used: 0, free: if is_full { 0 } else { 1 << 30 }, reserve: 0, share_percent: 100 }],
-            purge: node
-                .purge_tracker
-                .as_ref()
-                .map(|tracker| tracker.status(Instant::from_nanos(sim.now)))
-                .unwrap_or_default(),
+            purge: node.purge_tracker.as_ref().map_or_default(|tracker| tracker.status(Instant::from_nanos(sim.now))),
         }
     };
     let answering = (0..sim.options.nodes).filter(|other| answers(sim, decider, *other));

@@ -331,15 +331,13 @@ impl RunReport {
             trace: _,
         } = self.overrides;
         let mut command = format!("--seed {}", self.options.seed);
-        command.push_str(&nodes.map(|count| format!(" --nodes {count}")).unwrap_or_default());
-        command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
-        command.push_str(&watchers.map(|count| format!(" --watchers {count}")).unwrap_or_default());
-        command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
-        command.push_str(&bug.map(|bug| format!(" --inject-bug {bug}")).unwrap_or_default());
-        command.push_str(
-            &dynamodb_scenario.map(|scenario| format!(" --scenario {}", scenario.name())).unwrap_or_default(),
-        );
-        command.push_str(&sites.map(|scenario| format!(" --sites {}", scenario.name())).unwrap_or_default());
+        command.push_str(&nodes.map_or_default(|count| format!(" --nodes {count}")));
+        command.push_str(&operations.map_or_default(|count| format!(" --operations {count}")));
+        command.push_str(&watchers.map_or_default(|count| format!(" --watchers {count}")));
+        command.push_str(&faults.map_or_default(|faults| format!(" --faults {faults}")));
+        command.push_str(&bug.map_or_default(|bug| format!(" --inject-bug {bug}")));
+        command.push_str(&dynamodb_scenario.map_or_default(|scenario| format!(" --scenario {}", scenario.name())));
+        command.push_str(&sites.map_or_default(|scenario| format!(" --sites {}", scenario.name())));
         let flags = [
             (registers, " --registers"),
             (models, " --models"),

@@ -71,8 +71,7 @@ pub(crate) fn format_frame(frame: &Frame) -> String {
 pub(crate) fn format_item(item: &Siblings) -> String {
     let versions = item.versions().iter().map(|version| {
         let kind = if version.tombstone { "delete" } else { "value" };
-        let expiry =
-            version.lifetime.expires_at.time().map(|end| format!(" until {}", end.as_millis())).unwrap_or_default();
+        let expiry = version.lifetime.expires_at.time().map_or_default(|end| format!(" until {}", end.as_millis()));
         let touches = if version.lifetime.touch_count == 0 {
             String::new()
         } else {

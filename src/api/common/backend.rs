@@ -213,7 +213,7 @@ impl Drop for RecordingReceiver {
         {
             crate::spawn(async move {
                 let reply = tokio::time::timeout(ABANDONED_WAIT, receiver).await.ok().and_then(Result::ok);
-                recorder.add_span(step, start, &reply.map(|reply| reply.steps).unwrap_or_default());
+                recorder.add_span(step, start, &reply.map_or_default(|reply| reply.steps));
             });
         }
     }

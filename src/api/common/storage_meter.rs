@@ -238,7 +238,7 @@ impl StorageMeter {
         }
         self.require_room(more)?;
         let add = |pending: u64| pending.checked_add(more).filter(|sum| *sum <= space());
-        self.pending.total.fetch_update(SeqCst, SeqCst, add).map(drop).map_err(|pending| {
+        self.pending.total.try_update(SeqCst, SeqCst, add).map(drop).map_err(|pending| {
             let [size, pending] = [total, pending].map(units::bytes);
             let problem = format!("a write of {size} may not fit after {pending} of recent writes");
             Failure::overloaded(self.describe(&problem, "retry in a second"), RETRY_AFTER)
@@ -302,7 +302,7 @@ impl StorageMeter {
             limit: self.limit.load(SeqCst),
             usage: history.measured_at.map(|_| self.measured.load(SeqCst)),
             overhead: self.overhead_status(),
-            age: history.measured_at.map(|at| now.saturating_duration_since(at)).unwrap_or_default(),
+            age: history.measured_at.map_or_default(|at| now.saturating_duration_since(at)),
             local_demand: 0,
             rejections: self.rejections.load(SeqCst),
         }

@@ -37,7 +37,7 @@ impl DynamoDbShared {
                 backend.memory().plan().overdraft_bytes,
             ),
             backend,
-            cors_origins: config.map(|config| config.cors_origins.clone()).unwrap_or_default(),
+            cors_origins: config.map_or_default(|config| config.cors_origins.clone()),
             stats: Mutex::default(),
         })
     }

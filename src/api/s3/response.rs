@@ -28,8 +28,9 @@ pub(super) fn xml_body(body: Body) -> Response {
 }
 
 /// Sets a header, unless `value` contains control characters, which only a restore can have stored.
-pub(super) fn set_header(headers: &mut HeaderMap, name: impl IntoHeaderName, value: impl TryInto<HeaderValue>) {
-    if let Ok(value) = value.try_into() {
+pub(super) fn set_header(headers: &mut HeaderMap, name: impl IntoHeaderName, value: impl Into<Vec<u8>>) {
+    // The conversions from strings reject all but ASCII.
+    if let Ok(value) = HeaderValue::try_from(value.into()) {
         headers.insert(name, value);
     }
 }

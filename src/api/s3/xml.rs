@@ -3,12 +3,13 @@
 //! Object keys can contain control characters that XML 1.0 forbids. Like AWS, the API reads and writes them as
 //! character references.
 
+use std::error::Error as _;
 use std::fmt::Display;
 use std::str::FromStr;
 
 use quick_xml::Reader;
-use quick_xml::escape::resolve_xml_entity;
-use quick_xml::events::Event;
+use quick_xml::escape::{EscapeError, ParseCharRefError, resolve_xml_entity};
+use quick_xml::events::{BytesRef, Event};
 
 use crate::error::{S3Error, S3Result, s3_error};
 
@@ -39,6 +40,22 @@ pub(super) fn malformed(reason: impl Display) -> S3Error {
     s3_error!(MalformedXML, "{summary}").detail("Detail", reason)
 }
 
+/// Returns the `MalformedXML` error for a failure of the parser, whose own message omits the reason.
+fn parse_error(error: &quick_xml::Error) -> S3Error {
+    malformed(error.source().unwrap_or(error))
+}
+
+/// Returns the character of a numeric reference, or `None` for a named one.
+fn resolve_character(reference: &BytesRef<'_>) -> S3Result<Option<char>> {
+    match reference.resolve_char_ref() {
+        // XML forbids these two characters, but a key can have them.
+        Err(quick_xml::Error::Escape(EscapeError::InvalidCharRef(ParseCharRefError::IllegalCharacter(
+            code @ (0xfffe | 0xffff),
+        )))) => Ok(char::from_u32(code)),
+        result => result.map_err(|error| parse_error(&error)),
+    }
+}
+
 impl XmlElement {
     /// Parses a UTF-8 document whose root element must be named `root`.
     pub(super) fn parse(document: &[u8], root: &str) -> S3Result<Self> {
@@ -48,7 +65,7 @@ impl XmlElement {
         let mut ancestors = Vec::<Self>::new();
         let mut elements = 0;
         loop {
-            match reader.read_event().map_err(malformed)? {
+            match reader.read_event().map_err(|error| parse_error(&error))? {
                 Event::Start(start) => {
                     elements += 1;
                     if elements > ELEMENTS_MAX || ancestors.len() == DEPTH_MAX {
@@ -65,7 +82,7 @@ impl XmlElement {
                 }
                 Event::Text(text) => current.text += &text.xml10_content(),
                 Event::CData(text) => current.text += &text.xml10_content(),
-                Event::GeneralRef(name) => match name.resolve_char_ref().map_err(malformed)? {
+                Event::GeneralRef(name) => match resolve_character(&name)? {
                     Some(character) => current.text.push(character),
                     None => current.text += resolve_xml_entity(&name).ok_or_else(|| malformed("unknown entity"))?,
                 },
@@ -189,6 +206,12 @@ mod tests {
     }
 
     #[test]
+    fn syntax_error_names_its_reason() {
+        let error = format!("{:?}", key("<A><Key></Other></A>", "A").unwrap_err());
+        assert!(error.contains("</Other>"), "{error}");
+    }
+
+    #[test]
     fn markup_in_an_etag_is_escaped() {
         assert!(XmlWriter::new("A").etag("<&").finish().contains(r#"<ETag>"&lt;&amp;"</ETag>"#));
     }
@@ -216,6 +239,7 @@ mod tests {
             "<A>x<Key/></A>",
             "<A><Key>a<B/></Key></A>",
             "<A><Key>&x;</Key></A>",
+            "<A><Key>&#0;</Key></A>",
             "<!DOCTYPE A><A><Key/></A>",
             "<?xml version='1.0' encoding='latin1'?><A><Key>\u{e4}</Key></A>",
         ] {

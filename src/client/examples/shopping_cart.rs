@@ -6,7 +6,7 @@
 //! cargo run --package quorate-client --example shopping_cart
 //! ```
 
-#![expect(clippy::print_stdout, reason = "the example shows each step")]
+#![allow(clippy::print_stdout, reason = "the example shows each step")]
 
 use std::collections::BTreeSet;
 use std::error::Error;

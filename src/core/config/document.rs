@@ -152,7 +152,7 @@ impl ConfigDocument {
         if let Some(rest) = message.strip_prefix("unknown field ") {
             let names = key_path_at(table, &span).unwrap_or_default();
             let (field, known) = parse_backticked(rest);
-            let section = names.split_last().map(|(_, section)| section.join(".")).unwrap_or_default();
+            let section = names.split_last().map_or_default(|(_, section)| section.join("."));
             return ConfigError::UnknownField {
                 path: self.path.clone(),
                 line: self.line(span.start),

@@ -56,5 +56,5 @@ fn in_section(section: &str) -> String {
 }
 
 fn section_hint(field: &str) -> String {
-    field.rsplit_once('.').map(|(section, _)| format!(" under [{section}]")).unwrap_or_default()
+    field.rsplit_once('.').map_or_default(|(section, _)| format!(" under [{section}]"))
 }

@@ -421,7 +421,7 @@ pub fn hosts_of(certificate: &CertificateDer<'_>) -> Result<Vec<String>, Identit
     use x509_parser::extensions::GeneralName;
     let parsed = parse_certificate(certificate)?;
     let names = parsed.subject_alternative_name().map_err(|e| IdentityError::Certificate(e.to_string()))?;
-    let names = names.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
+    let names = names.map_or_default(|extension| extension.value.general_names.as_slice());
     let host = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => match <[u8; 4]>::try_from(*bytes) {

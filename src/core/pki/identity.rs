@@ -201,7 +201,7 @@ fn is_lower_case(text: &str) -> bool {
 pub(crate) fn uri_of(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
     let parsed = parse_certificate(certificate)?;
     let names = parsed.subject_alternative_name().map_err(|e| IdentityError::Certificate(e.to_string()))?;
-    let names = names.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
+    let names = names.map_or_default(|extension| extension.value.general_names.as_slice());
     let mut uris = names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) => Some(*uri),
         _ => None,

@@ -8,6 +8,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 /// Returns the rustls crypto provider backed by the `ring` crate, with AES-128-GCM preferred. Passing it explicitly
 /// avoids a process-wide default.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, which is a documented limit")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];

@@ -161,7 +161,7 @@ impl OwnTimes {
         let mut times: Vec<_> =
             self.0.iter().map(|entry| (entry.component, entry.rest + length(&entry.intervals))).collect();
         times.sort_by_key(|(_, time)| core::cmp::Reverse(*time));
-        let longest = times.first().map(|(_, time)| *time).unwrap_or_default();
+        let longest = times.first().map_or_default(|(_, time)| *time);
         times.retain(|(_, time)| *time >= longest / 2);
         times
     }

@@ -577,7 +577,7 @@ impl Dispatcher {
                 self.poll_stagings(cx);
             }
             FileOutcome::Read(result) if self.pins.awaits(id) => {
-                self.pins.handle_file(cx, id, result.map(|(_, record)| record).unwrap_or_default());
+                self.pins.handle_file(cx, id, result.map_or_default(|(_, record)| record));
             }
             FileOutcome::Read(result) => {
                 let completed = cx.finish_file_read(id, result);

@@ -421,7 +421,7 @@ impl FeedPolls {
             status: if is_closed { LogStatus::Closed } else { status },
             is_sole_owner: cx.env().is_sole_owner(),
             shards: cx.env().config.shards,
-            position: last.map(|last| last.position).unwrap_or_default(),
+            position: last.map_or_default(|last| last.position),
             complete_until,
             now: log.time(now),
             entries,

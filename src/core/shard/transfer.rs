@@ -277,7 +277,7 @@ impl PartitionTransfer {
             Duration::ZERO
         });
         let items = if is_ascending { reply.items } else { Vec::new() };
-        let purge_epoch = frame.map(|frame| frame.header.purge_epoch).unwrap_or_default();
+        let purge_epoch = frame.map_or_default(|frame| frame.header.purge_epoch);
         for (key, record) in items {
             self.apply_item(cx, (partition, purge_epoch), key, record);
         }
@@ -383,7 +383,7 @@ fn sources_of(env: &ShardEnv, partition: PartitionId) -> Vec<u16> {
 /// Returns the number of concurrent transfers that keeps the link to the source of `partition` busy.
 fn concurrency(env: &ShardEnv, partition: PartitionId) -> usize {
     let source = sources_of(env, partition).into_iter().map(PeerIndex::new).find(|peer| env.peers.is_up(*peer));
-    let link = source.map(|peer| env.peers.latency.link(peer)).unwrap_or_default();
+    let link = source.map_or_default(|peer| env.peers.latency.link(peer));
     let bytes = link.window_bytes(TRANSFERS_MIN * PAGE_RECORD_BYTES, TRANSFERS_MAX * PAGE_RECORD_BYTES);
     env.throttle.concurrency(bytes / PAGE_RECORD_BYTES)
 }

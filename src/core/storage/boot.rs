@@ -166,5 +166,5 @@ fn parse_durability(record: Option<&[u8]>) -> Durability {
 
 /// Returns the kernel's boot ID, or an empty string if it cannot be read.
 fn kernel_boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").map_or_default(|id| id.trim().to_owned())
 }

@@ -35,9 +35,6 @@ use crate::ItemCacheStats;
 
 /// Memory used by a cache entry in addition to its buffer: hash table slot, eviction queue and allocator rounding.
 const ENTRY_OVERHEAD_BYTES: usize = 112;
-/// Assumed size in bytes of an item cache entry, used to estimate how many entries fit. The estimate determines how
-/// many evicted keys the eviction policy remembers.
-const TYPICAL_ENTRY_BYTES: usize = 1024;
 /// Maximum size in bytes of a cached record. For larger records the lookup is a small part of the cost, and a stream of
 /// object chunks would evict everything else.
 const RECORD_BYTES_MAX: usize = 64 * 1024;
@@ -113,9 +110,7 @@ impl ItemCache {
     /// Creates an empty cache that uses at most `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> Self {
         let share_bytes = bytes_max as u64 / SHARES;
-        let table = |shares: u64| {
-            CacheTable(Cache::with_weighter(bytes_max / TYPICAL_ENTRY_BYTES, shares * share_bytes, EntryWeighter))
-        };
+        let table = |shares: u64| CacheTable(Cache::with_weighter(shares * share_bytes, EntryWeighter));
         let front_target_bytes = FRONT_SHARES_MAX * share_bytes;
         Self {
             front: table(FRONT_SHARES_MAX),

@@ -48,7 +48,7 @@ fn run(database: &Database, durability: Durability, interval: Duration) {
             },
         }
     }
-    let message = database.check_failure().err().map(|failed| failed.0).unwrap_or_default();
+    let message = database.check_failure().err().map_or_default(|failed| failed.0);
     tracing::error!(%message, "the disk failed; this node accepts no more writes");
     for shard in sync_queue.shards() {
         (shard.failed)(&message);

@@ -135,7 +135,7 @@ impl WrittenRows {
         }
         Some(UnflushedRows {
             buckets: table.buckets.iter().rev().map(|hash| [table_prefix, &hash.to_be_bytes()].concat()).collect(),
-            copies: table.has_overflowed.then(|| table.copies.as_mut().map(Copies::sort).unwrap_or_default()),
+            copies: table.has_overflowed.then(|| table.copies.as_mut().map_or_default(Copies::sort)),
         })
     }
 }
@@ -204,7 +204,7 @@ impl Copies {
         }
         let missing = (self.sorted.len() + self.recent.capacity()).saturating_sub(self.reserved_bytes);
         let reserve = |free: usize| free.checked_sub(missing);
-        if missing > 0 && self.budget.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_err() {
+        if missing > 0 && self.budget.0.try_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_err() {
             return false;
         }
         self.reserved_bytes += missing;

@@ -48,7 +48,7 @@ impl LinkMeter {
     /// Returns the meter of `connection`. It stays at zero if the connection was not configured by this crate.
     pub(crate) fn of(connection: &quinn::Connection) -> Arc<Self> {
         let controller = connection.congestion_state().into_any().downcast::<MeasuredCubic>();
-        controller.map(|controller| controller.meter).unwrap_or_default()
+        controller.map_or_default(|controller| controller.meter)
     }
 
     pub(crate) fn congestion_window(&self) -> u64 {

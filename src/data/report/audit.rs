@@ -139,7 +139,7 @@ impl AuditLine {
         let time = format_time(self.time);
         let nodes = self.nodes.join(",");
         let outcome = outcome.as_str();
-        let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+        let reason = reason.as_ref().map_or_default(|reason| format!(" ({reason})"));
         let line = format!("{time}  {principal}  {source}  {nodes}  {action}  {target}  {outcome}{reason}");
         escape_bytes(line.as_bytes()) + "\n"
     }
@@ -169,7 +169,6 @@ pub struct OpenLines(VecDeque<AuditLine>);
 
 impl OpenLines {
     /// Returns the lines in time order.
-    #[must_use]
     pub fn lines(&self) -> impl DoubleEndedIterator<Item = &AuditLine> {
         self.0.iter()
     }

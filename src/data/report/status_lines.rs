@@ -89,7 +89,7 @@ pub fn chunk_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     let bytes = units::bytes(all.iter().fold(0, |sum, (_, chunks)| chunks.bytes.saturating_add(sum)));
     let (free, name) = all.iter().map(|(name, chunks)| (chunks.free, name)).min()?;
     let inodes = all.iter().filter_map(|(name, chunks)| Some((chunks.inodes?.free, name))).min();
-    let inodes = inodes.map(|(free, name)| format!(", {free} inodes on {name}")).unwrap_or_default();
+    let inodes = inodes.map_or_default(|(free, name)| format!(", {free} inodes on {name}"));
     let free = units::bytes(free);
     Some((TextStyle::Dim, format!("chunk files: {files} with {bytes} in all; least free: {free} on {name}{inodes}")))
 }
@@ -151,7 +151,7 @@ pub fn backup_lines(members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
         }
         let age = Duration::from_millis(*age_ms);
         let style = if backup_finding(backup, members).is_some() { TextStyle::Warn } else { TextStyle::Dim };
-        let flaws = backup.flaws().map(|flaws| format!(", {flaws}")).unwrap_or_default();
+        let flaws = backup.flaws().map_or_default(|flaws| format!(", {flaws}"));
         line(style, &format!("{} old ({id} in {repository}){flaws}", units::age(age)))
     };
     match last_backups(members).as_deref() {

@@ -50,7 +50,7 @@ pub(super) fn change(body: &[u8], ours: Option<&ClusterMetadata>) -> Option<Vec<
 
 pub(super) fn rekey(body: &[u8]) -> Option<Vec<Action>> {
     let RekeyRequest { keys, .. } = decode_control(body, "rekey").ok()?;
-    let accepted = keys.previous.map(|key| format!(", accept key {}", key.id())).unwrap_or_default();
+    let accepted = keys.previous.map_or_default(|key| format!(", accept key {}", key.id()));
     Some(vec![Action::new("cluster.rotate_tokens", format!("sign with key {}{accepted}", keys.current.id()))])
 }
 
@@ -193,9 +193,9 @@ fn member(Member { name, address, zone, weight, .. }: &Member) -> String {
 
 pub(crate) fn table(name: &str, settings: Option<TableSettings>) -> Action {
     let Some(settings) = settings else { return Action::new("table.drop", name) };
-    let ttl = settings.ttl().map(|ttl| format!(" ttl={}", humantime::format_duration(ttl))).unwrap_or_default();
-    let versions = settings.versions.map(|versions| format!(" versions={versions}")).unwrap_or_default();
-    let quorum = settings.quorum.map(|quorum| format!(" quorum={}", quorum.as_str())).unwrap_or_default();
+    let ttl = settings.ttl().map_or_default(|ttl| format!(" ttl={}", humantime::format_duration(ttl)));
+    let versions = settings.versions.map_or_default(|versions| format!(" versions={versions}"));
+    let quorum = settings.quorum.map_or_default(|quorum| format!(" quorum={}", quorum.as_str()));
     Action::new("table.set", format!("{name} conflicts={}{quorum}{ttl}{versions}", settings.conflicts.as_str()))
 }
 
@@ -214,7 +214,7 @@ fn policy_entries(policy: &AccessPolicy) -> impl Iterator<Item = Action> {
             CredentialKind::Key => ("access.key.add", "access.key.revoke"),
         };
         let Some(credential) = credential else { return Action::new(revoke, id) };
-        let expires = credential.expires().map(|time| format!(" expires={}", format_time(time))).unwrap_or_default();
+        let expires = credential.expires().map_or_default(|time| format!(" expires={}", format_time(time)));
         Action::new(add, format!("{} {id}{expires}", credential.principal))
     }))
 }

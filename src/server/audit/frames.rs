@@ -202,7 +202,7 @@ fn config_actions(frame: &Frame, verdict: Verdict) -> Option<Vec<Action>> {
         Change::Put { .. } | Change::Add { .. } => None,
         Change::Delete => Some(BucketConfig::default()),
     };
-    let summary = config.map(|config| format!(" {config}")).unwrap_or_default();
+    let summary = config.map_or_default(|config| format!(" {config}"));
     Some(vec![Action::new("bucket.configure", format!("{}{summary}", String::from_utf8_lossy(request.address.sort())))])
 }
 

@@ -53,7 +53,7 @@ fn handle_output(shared: &NodeShared, output: GossipOutput) {
 
 /// Sends this node's cluster metadata to a member, which replies with its own.
 pub(crate) fn send_metadata(shared: &NodeShared, member: NodeId) {
-    let record = shared.metadata().map(|metadata| metadata.to_record().into()).unwrap_or_default();
+    let record = shared.metadata().map_or_default(|metadata| metadata.to_record().into());
     send_request(shared, member, (Kind::Metadata, 4), record);
 }
 

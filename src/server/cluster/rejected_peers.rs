@@ -74,7 +74,7 @@ impl RejectedPeers {
 
     /// Returns the addresses of the clones of `node`.
     pub(crate) fn clones_of(&self, node: NodeId, now: Instant) -> Vec<SocketAddr> {
-        self.unexpired(now).entries.get(&(node, RejectionReason::Clone)).map(Entry::addresses).unwrap_or_default()
+        self.unexpired(now).entries.get(&(node, RejectionReason::Clone)).map_or_default(Entry::addresses)
     }
 
     /// Returns the entries for the node's status. A peer other than a clone must have tried for [`CONNECT_GRACE`],

@@ -273,7 +273,7 @@ impl DevRunner<'_> {
 
     /// Returns the S3 addresses of a node, beginning with the one that clients should use.
     fn s3_addresses(&self, number: u16) -> impl Iterator<Item = SocketAddr> + use<> {
-        let usual = Some(cluster_s3_address(self.options)).filter(|_| number == self.first_node);
+        let usual = (number == self.first_node).then(|| cluster_s3_address(self.options));
         // The control ports of later nodes have the numbers of HTTP ports.
         let own = control_address(self.options, number).ok().filter(|_| number <= HTTP_OFFSET / PORT_STEP);
         usual.into_iter().chain(own)

@@ -39,7 +39,7 @@ impl RateMeter {
     /// Admits one request, or fails with `Overloaded`.
     pub(super) fn admit(&self) -> Result<(), Failure> {
         self.requests.fetch_add(1, Relaxed);
-        let taken = self.tokens.fetch_update(Relaxed, Relaxed, |tokens| tokens.checked_sub(REQUEST_TOKENS));
+        let taken = self.tokens.try_update(Relaxed, Relaxed, |tokens| tokens.checked_sub(REQUEST_TOKENS));
         taken.map(drop).map_err(|_| self.reject())
     }
 

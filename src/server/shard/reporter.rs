@@ -81,7 +81,7 @@ impl RequestSummary {
             _ => None,
         };
         let detach = |name: Bytes| if bytes > SHARED_BODY_BYTES_MAX { Bytes::copy_from_slice(&name) } else { name };
-        Self { origin, header: frame.header, table: name.map(detach).unwrap_or_default(), bytes, sample: None }
+        Self { origin, header: frame.header, table: name.map_or_default(detach), bytes, sample: None }
     }
 
     /// Returns the record of a request of `client`, without its steps and the size of its reply.

@@ -308,7 +308,6 @@ impl BackupManifest {
     }
 
     /// Iterates over the buckets.
-    #[must_use]
     pub fn buckets(&self) -> impl ExactSizeIterator<Item = ItemCounts> {
         self.buckets.values().map(|bucket| bucket.counts)
     }

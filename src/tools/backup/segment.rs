@@ -281,7 +281,7 @@ impl From<ObjectProperties> for ObjectSnapshot {
 
 /// Appends the encoding of `value` to a file.
 pub(crate) fn append(file: &mut Vec<u8>, value: &impl Serialize) {
-    postcard::to_io(value, file).expect("postcard can write these types to memory");
+    postcard::to_extend(value, file).expect("postcard can write these types to memory");
 }
 
 mod address_parts {

@@ -283,8 +283,7 @@ impl ItemState {
         for (key, min_acked) in
             min_acked_by_key.into_iter().filter(|(key, _)| last.is_some_and(|last| key % per_key <= last))
         {
-            let observed =
-                items.get(&(key % per_key)).map(|read| observed_versions(key, read, values)).unwrap_or_default();
+            let observed = items.get(&(key % per_key)).map_or_default(|read| observed_versions(key, read, values));
             if let Some(min_acked) = min_acked {
                 verifier.end_read(key, min_acked, &observed);
             }

@@ -191,7 +191,7 @@ impl Drop for WorkerProcesses {
     fn drop(&mut self) {
         for process in &mut self.processes {
             // Ignore errors: the process may already have exited.
-            process.child.kill().and_then(|()| process.child.wait()).map(drop).unwrap_or_default();
+            process.child.kill().and_then(|()| process.child.wait()).map_or_default(drop);
         }
     }
 }
@@ -331,7 +331,7 @@ impl WorkerProcess {
             let mut stderr = stderr;
             // Drain the excess too, so that the worker never blocks on a full pipe.
             let read = stderr.by_ref().take(STDERR_BYTES_MAX).read_to_end(&mut captured);
-            read.and_then(|_| io::copy(&mut stderr, &mut io::sink())).map(drop).unwrap_or_default();
+            read.and_then(|_| io::copy(&mut stderr, &mut io::sink())).map_or_default(drop);
             String::from_utf8_lossy(&captured).into_owned()
         });
         let assignment =

@@ -66,7 +66,7 @@ pub(crate) fn run(args: &AuditArgs, connector: &Connector) -> anyhow::Result<Com
     let print = |line: &AuditLine| output::print(if args.json { line.to_json() } else { line.to_text() }.as_bytes());
     block_on(with_client(options, async |client| {
         let mut open = OpenLines::default();
-        let since = args.since.map(|since| since.resolve(client.now())).unwrap_or_default();
+        let since = args.since.map_or_default(|since| since.resolve(client.now()));
         let result = read_entries(client, since, |entry| {
             if args.principal.as_ref().is_some_and(|name| *name != entry.event.principal) {
                 return Ok(());

@@ -233,7 +233,7 @@ fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String
         3 => "three nodes".to_owned(),
         count => format!("{count} nodes"),
     };
-    let http = cluster.http.first().map(ToString::to_string).unwrap_or_default();
+    let http = cluster.http.first().map_or_default(ToString::to_string);
     // A chosen secret must not end up in the log of a container.
     let secret = if options.keys.is_empty() { cluster.key.secret().expose() } else { "(as given)" };
     let mut lines = vec![

@@ -89,8 +89,7 @@ fn format_values(values: &[Value], is_terminal: bool) -> Vec<u8> {
     for (at, value) in values.iter().enumerate() {
         if count > 1 {
             let written = output::format_time(value.written_at);
-            let expiry =
-                value.expires_at.map(|expiry| format!(", expires {}", output::format_time(expiry))).unwrap_or_default();
+            let expiry = value.expires_at.map_or_default(|expiry| format!(", expires {}", output::format_time(expiry)));
             let header = format!("--- version {} of {count}, dot {}, written {written}{expiry}", at + 1, value.dot);
             out.extend_from_slice(paint(TextStyle::Bold, &header).as_bytes());
             out.push(b'\n');

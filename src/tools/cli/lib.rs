@@ -153,7 +153,6 @@ enum Command {
 }
 
 /// Parses the process arguments, runs the selected command and returns its exit code.
-#[must_use]
 pub fn run() -> ExitCode {
     let parsed = command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = match parsed {

@@ -358,7 +358,7 @@ async fn ensure_exists(tables: &TableAdmin, all: &Tables, name: &TableName) -> a
     if all.is_configured(name) || listed_tables(all, &tables.list().await?, ALL_TABLES).contains_key(name.as_str()) {
         return Ok(());
     }
-    let similar = all.find_similar(name).map(|other| format!("the name {other:?}, or ")).unwrap_or_default();
+    let similar = all.find_similar(name).map_or_default(|other| format!("the name {other:?}, or "));
     bail!("found no settings or items of table {name:?}; nothing was changed; use {similar}`quorate table create`")
 }
 

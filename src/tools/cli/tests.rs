@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use clap::Parser as _;
 use quorate_client::test_util::{Behavior, FakeCluster};
 use quorate_pki::Role;
 use quorate_protocol::wire::FailureCode;

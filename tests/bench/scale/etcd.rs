@@ -131,7 +131,7 @@ impl Drop for EtcdCluster {
     fn drop(&mut self) {
         for member in &mut self.members {
             // The process may already have exited.
-            member.kill().and_then(|()| member.wait()).map(drop).unwrap_or_default();
+            member.kill().and_then(|()| member.wait()).map_or_default(drop);
         }
     }
 }

@@ -115,7 +115,7 @@ impl Call {
 
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ended = self.ended.map(|ended| ended.to_string()).unwrap_or_default();
+        let ended = self.ended.map_or_default(|ended| ended.to_string());
         write!(f, "{:?} ({:?}, {}..{ended})", self.action, self.quorum, self.began)
     }
 }

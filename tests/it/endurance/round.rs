@@ -174,7 +174,7 @@ impl Round {
         let write = register::Write { condition: Condition::Revision(seen.as_u64()), change, expires: None };
         let handle = lock(&self.registers)[index].begin_write(began, write);
         let result = runtime.block_on(request.if_revision(seen).send()).map(|written| applied(&written));
-        let error = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let error = result.as_ref().err().map_or_default(ToString::to_string);
         let outcome = runtime.block_on(settle(client, &item, result));
         let ended = self.load.tick();
         let history = &mut lock(&self.registers)[index];

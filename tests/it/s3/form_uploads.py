@@ -34,6 +34,17 @@ for version in ("s3", "s3v4"):
     assert location.startswith("https://app.test/?a=1&bucket=forms&key=in/a%20b.png&etag=%22"), location
     assert location.endswith("%22#b"), location
 
+    # Fields and parameters that become headers may have any UTF-8 text, which urllib3 decodes as Latin-1.
+    disposition = 'attachment; filename="résumé.pdf"'
+    fields = {"success_action_redirect": "https://app.test/café", "x-amz-meta-owner": "Zoë"}
+    location = post(form(fields), 303).headers["location"]
+    assert location.encode("latin-1").decode().startswith("https://app.test/café?"), location
+    target = {"Bucket": "forms", "Key": "in/a b.png", "ResponseContentDisposition": disposition}
+    download = http.request("GET", signer.generate_presigned_url("get_object", target))
+    assert download.status == 200, download.data
+    assert download.headers["content-disposition"].encode("latin-1").decode() == disposition
+    assert download.headers["x-amz-meta-owner"] == "=?UTF-8?B?Wm/Dqw==?=", download.headers
+
     data = os.urandom(3 << 20)
     limits = [["starts-with", "$Content-Type", "image/"], ["content-length-range", 2, len(data)]]
     image = form({"x-amz-meta-owner": "ann"}, limits) | {"Content-Type": "image/png", "x-ignore-token": "1"}

@@ -55,8 +55,8 @@ fn rclone_reads_a_tree_from_before_a_bad_sync_in_a_restored_backup() {
 
 /// Restarts all nodes with clocks that are `ahead` seconds ahead.
 fn skip_time(s3: &mut S3Cluster, ahead: i64) {
-    for node in 0..3 {
-        s3.cluster.nodes[node].kill();
+    for node in &mut s3.cluster.nodes[..3] {
+        node.kill();
     }
     for node in 0..3 {
         set_clock(&mut s3.cluster, node, ahead);

@@ -284,7 +284,7 @@ fn serve_delayed(state: &ProxyState) {
 
 /// Sends a packet. A send error is treated as packet loss.
 fn send(socket: &UdpSocket, to: SocketAddr, packet: &[u8]) {
-    socket.send_to(packet, to).map(drop).unwrap_or_default();
+    socket.send_to(packet, to).map_or_default(drop);
 }
 
 impl ProxyState {

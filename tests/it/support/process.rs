@@ -194,7 +194,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
             // Ignore errors, because the process may have exited already.
-            child.kill().and_then(|()| child.wait()).map(drop).unwrap_or_default();
+            child.kill().and_then(|()| child.wait()).map_or_default(drop);
         }
         if std::thread::panicking() {
             let log = String::from_utf8_lossy(&self.full_log()).into_owned();

@@ -64,8 +64,7 @@ impl S3Client {
             target.split_once('?').map_or((target, String::new()), |(path, query)| (path, format!("&{query}")));
         let now = humantime::format_rfc3339_seconds(now).to_string().replace(['-', ':'], "");
         let scope = format!("{}/us-east-1/s3/aws4_request", &now[..8]);
-        let (name, line) =
-            header.map(|(name, value)| (format!(";{name}"), format!("{name}:{value}\n"))).unwrap_or_default();
+        let (name, line) = header.map_or_default(|(name, value)| (format!(";{name}"), format!("{name}:{value}\n")));
         let query = format!(
             "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={}/{scope}&X-Amz-Date={now}&X-Amz-Expires=600&\
              X-Amz-SignedHeaders=host{name}{query}",

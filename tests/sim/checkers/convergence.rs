@@ -89,7 +89,7 @@ pub(crate) fn pending_rebalance(sim: &SimCluster) -> Option<String> {
                 || !replica_config.current().owners().iter().copied().eq(layout.owners(partition))
             {
                 let rebalancing = sim.nodes.iter().map(|node| {
-                    let rebalancing = shard_of(node, partition).map(Shard::moves).unwrap_or_default();
+                    let rebalancing = shard_of(node, partition).map_or_default(Shard::moves);
                     rebalancing.into_iter().find(|found| found.partition == partition)
                 });
                 let rebalancing: Vec<_> = rebalancing.collect();

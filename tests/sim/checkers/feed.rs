@@ -362,6 +362,6 @@ impl Mirror {
 fn describe(reply: &GetReply) -> String {
     let dots: Vec<_> =
         reply.versions.iter().map(|version| format!("{} {:?}", version.dot, version.lifetime.expires_at)).collect();
-    let revision = reply.revision().map(|revision| format!(" at revision {revision}")).unwrap_or_default();
+    let revision = reply.revision().map_or_default(|revision| format!(" at revision {revision}"));
     format!("the versions [{}]{revision}", dots.join(", "))
 }

@@ -324,7 +324,7 @@ impl Oracle {
             && let Some(missing) = required.iter().find(|dot| !context.vector.covers(*dot) && !item.is_forgotten(*dot))
         {
             let recorded = item.index_by_dot.get(&missing).and_then(|index| item.versions.get(*index));
-            let write = recorded.map(|observed| observed.write_id.to_string()).unwrap_or_default();
+            let write = recorded.map_or_default(|observed| observed.write_id.to_string());
             let acked =
                 recorded.and_then(|observed| self.writes.get(&observed.write_id)).is_some_and(|w| !w.acked.is_empty());
             let (checker, reason) = if acked {

@@ -4,7 +4,6 @@
 //! `REGRESSION_SEEDS` and write a unit test next to the fixed code.
 
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the harness uses threads, clocks and files")]
-#![expect(clippy::print_stdout, reason = "the test log shows the seeds and their speed")]
 
 mod detector;
 

@@ -56,11 +56,10 @@ impl AdminWorkload {
         Self {
             layout_rng: SimRng::new(seed, "layouts"),
             table_rng: SimRng::new(seed, "tables"),
-            pause_rng: Some(SimRng::new(seed, "doubts")).filter(|_| SimRng::new(seed, "hesitating").chance(500_000)),
-            removal_rng: Some(SimRng::new(seed, "partings")).filter(|_| {
-                options.bug == Some(SimBug::Shard(InjectedBug::LeaveWithoutDrain))
-                    || SimRng::new(seed, "partly").chance(500_000)
-            }),
+            pause_rng: SimRng::new(seed, "hesitating").chance(500_000).then(|| SimRng::new(seed, "doubts")),
+            removal_rng: (options.bug == Some(SimBug::Shard(InjectedBug::LeaveWithoutDrain))
+                || SimRng::new(seed, "partly").chance(500_000))
+            .then(|| SimRng::new(seed, "partings")),
             removed: BTreeSet::new(),
             closed_feeds: BTreeMap::new(),
             previous_layout: None,
@@ -293,7 +292,7 @@ impl AdminWorkload {
         let node = &sim.nodes[usize::from(node_idx)];
         let (view, table) = (node.view.clone(), TableName::new(name.into()).expect("the table name is valid"));
         let settings = TableSettings { conflicts: view.policy(&table).other(), ..TableSettings::default() };
-        let settings = Some(settings).filter(|_| self.table_rng.chance(800_000));
+        let settings = self.table_rng.chance(800_000).then_some(settings);
         let wall_time = node.clocks(sim.now).wall_time;
         let change = view.tables().change(&table, settings, "ann", wall_time).expect("the table settings are valid");
         sim.stats.tables += 1;

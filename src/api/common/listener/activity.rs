@@ -252,7 +252,7 @@ impl HttpBody for TrackedResponseBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let Self { body, recorder, bytes, client_time, sent_at, .. } = &mut *self;
-        *client_time += sent_at.take().map(|at| at.elapsed()).unwrap_or_default();
+        *client_time += sent_at.take().map_or_default(|at| at.elapsed());
         let frame = ready!(recorder.sync_scope(|| Pin::new(body).poll_frame(cx)));
         match &frame {
             Some(Ok(frame)) => {
@@ -279,7 +279,7 @@ impl HttpBody for TrackedResponseBody {
 impl Drop for TrackedResponseBody {
     fn drop(&mut self) {
         self.activity.is_streaming.store(false, Ordering::Relaxed);
-        let last_wait = self.sent_at.map(|at| at.elapsed()).unwrap_or_default();
+        let last_wait = self.sent_at.map_or_default(|at| at.elapsed());
         self.recorder.finish(self.bytes, self.client_time + last_wait);
     }
 }
@@ -310,7 +310,7 @@ impl<B: HttpBody> TrackedRequestBody<B> {
 
 impl<B> TrackedRequestBody<B> {
     fn record(&mut self, bytes: usize) {
-        let waited = self.waiting_since.take().map(|since| since.elapsed()).unwrap_or_default();
+        let waited = self.waiting_since.take().map_or_default(|since| since.elapsed());
         if let Some(recorder) = &self.recorder
             && (bytes > 0 || !waited.is_zero())
         {

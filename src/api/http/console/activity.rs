@@ -149,7 +149,7 @@ impl History {
             current: text(&current, 99),
             tone: "",
             unit: "99th percentile".to_owned(),
-            summary: overall.map(|time| format!("p99 of {time} in {minutes} min")).unwrap_or_default(),
+            summary: overall.map_or_default(|time| format!("p99 of {time} in {minutes} min")),
             series: series.into(),
             format: |micros| units::latency(Duration::from_secs_f64(micros / 1e6)).replace(".0", ""),
             is_partial: self.is_partial.clone(),

@@ -192,7 +192,7 @@ pub(super) async fn versions(request: &DataRequest) -> Result<Page, ApiError> {
             }
             let mut elements = vec![version_table(&listing, &folder, &link)];
             elements.extend(listing.next.map(|(after, version)| {
-                let version = version.map(|id| id.to_string()).unwrap_or_default();
+                let version = version.map_or_default(|id| id.to_string());
                 let next = link.with("prefix", &folder).with("name", &name);
                 Element::NextPage(next.with("after", after).with("version", version))
             }));

@@ -77,7 +77,7 @@ fn audit_elements(page: ItemsPage) -> Vec<Element> {
     let columns =
         [("TIME", 0), ("PRINCIPAL", 0), ("ACTION", 0), ("TARGET", 0), ("OUTCOME", 0), ("SOURCE", 3), ("NODES", 3)];
     let rows = open.lines().rev().map(|AuditLine { time, nodes, event }| {
-        let reason = event.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+        let reason = event.reason.as_ref().map_or_default(|reason| format!(" ({reason})"));
         let class = if event.outcome == AuditOutcome::Ok { "badge good" } else { "badge bad" };
         vec![
             Cell::new(format_time(*time)),

@@ -77,7 +77,7 @@ pub(super) async fn browse(request: &DataRequest) -> Result<Page, ApiError> {
     }
     elements.push(Element::Command(scan_command(if shows_values { "scan" } else { "keys" }, &scan)));
     let settings = request.view.settings(&table);
-    let ttl = settings.ttl().map(|ttl| format!(", ttl {}", humantime::format_duration(ttl))).unwrap_or_default();
+    let ttl = settings.ttl().map_or_default(|ttl| format!(", ttl {}", humantime::format_duration(ttl)));
     let panels = [
         Panel::new("", vec![Element::Lookup(name.to_owned())]),
         Panel::new("", elements).with_class(if shows_values { "" } else { "keys" }),

@@ -62,7 +62,7 @@ struct MemberJson {
 
 impl StatusJson {
     pub(crate) async fn fetch(monitor: &dyn Monitor, view: Option<&View>) -> Self {
-        let members = view.map(|view| view.roster.members()).unwrap_or_default();
+        let members = view.map_or_default(|view| view.roster.members());
         let urls = monitor.member_urls(members).await;
         let status = monitor.status();
         let nodes = members.iter().zip(urls).map(|(member, url)| member_json(member, url, &status, view)).collect();
@@ -98,7 +98,7 @@ fn member_json(member: &Member, url: Option<String>, status: &NodeStatus, view: 
         error: peer.and_then(|peer| peer.error.clone()),
         liveness: match member.id == status.node {
             true => "alive".to_owned(),
-            false => peer.map(|peer| peer.liveness.clone()).unwrap_or_default(),
+            false => peer.map_or_default(|peer| peer.liveness.clone()),
         },
     }
 }

@@ -89,7 +89,7 @@ fn is_unsigned_subresource(address: &S3Address, name: &str, value: &str) -> bool
 
 fn string_to_sign(request: &Parts, path: &str, address: &S3Address, query: &Query) -> Vec<u8> {
     // A value is not trimmed, because one from the query keeps its spaces.
-    let header = |name| request.headers.get(name).map(HeaderValue::as_bytes).unwrap_or_default();
+    let header = |name| request.headers.get(name).map_or_default(HeaderValue::as_bytes);
     let method = request.method.as_str().as_bytes();
     let expires = query.get("Expires").unwrap_or_default().as_bytes();
     let mut signed = vec![method, b"\n", header("content-md5"), b"\n", header("content-type"), b"\n", expires, b"\n"];

@@ -86,7 +86,7 @@ pub(crate) fn copy_query_headers(query: &Query, headers: &mut HeaderMap) -> S3Re
 
 /// Adds a header that was sent as a parameter or form field. Fails if the header already has another value.
 pub(super) fn add_header(headers: &mut HeaderMap, name: &str, value: &str) -> S3Result<()> {
-    let (Ok(header), Ok(parsed)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
+    let (Ok(header), Ok(parsed)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) else {
         return Err(invalid_argument(
             name,
             value,

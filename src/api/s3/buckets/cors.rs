@@ -168,7 +168,7 @@ fn allow(rule: &CorsRule, origin: &str, headers: &mut HeaderMap) {
     let others = rule.expose_headers.iter().filter(|name| !name.eq_ignore_ascii_case("etag"));
     set_header(headers, ACCESS_CONTROL_EXPOSE_HEADERS, others.fold("ETag".to_owned(), |all, name| all + ", " + name));
     if let Some(seconds) = rule.max_age_seconds {
-        set_header(headers, ACCESS_CONTROL_MAX_AGE, seconds);
+        headers.insert(ACCESS_CONTROL_MAX_AGE, seconds.into());
     }
     set_header(headers, VARY, "Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
 }

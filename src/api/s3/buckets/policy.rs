@@ -80,7 +80,7 @@ pub(super) fn extend<'a>(
     let prefix = prefix.split(VARIABLE).next().unwrap_or_default();
     let resource = format!("arn:aws:s3:::{bucket}/{prefix}*");
     let current = current.and_then(|policy| serde_json::from_str::<Value>(&policy.document).ok());
-    let mut statements = current.map(|root| elements(&root["Statement"]).to_vec()).unwrap_or_default();
+    let mut statements = current.map_or_default(|root| elements(&root["Statement"]).to_vec());
     statements.push(json!({"Effect": "Allow", "Principal": "*", "Action": GET_OBJECT, "Resource": resource}));
     (prefix, json!({"Version": "2012-10-17", "Statement": statements}))
 }

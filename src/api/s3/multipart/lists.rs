@@ -61,7 +61,7 @@ pub(crate) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
     xml.optional("Delimiter", encoding.parameter(query, "delimiter")).optional("EncodingType", encoding.name());
     xml.value("IsTruncated", &(page.is_truncated && size.limit > 0)).text("KeyMarker", &encoding.encode(after_name));
     xml.value("MaxUploads", &size.requested).text("NextKeyMarker", &encoding.encode(&last_name));
-    xml.text("NextUploadIdMarker", &last_upload.map(|upload| format_id(upload.id)).unwrap_or_default());
+    xml.text("NextUploadIdMarker", &last_upload.map_or_default(|upload| format_id(upload.id)));
     xml.text("Prefix", &encoding.encode(prefix)).text("UploadIdMarker", id_marker.unwrap_or_default());
     for (name, upload) in uploads {
         write_mode(xml.open("Upload"), upload.checksum.as_ref());

@@ -130,7 +130,8 @@ mod tests {
     use super::*;
 
     fn parse(headers: &[(HeaderName, &str)]) -> Option<ObjectCondition> {
-        write_condition(&headers.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect()).ok()
+        let value = |text: &str| text.as_bytes().try_into().unwrap();
+        write_condition(&headers.iter().map(|(name, text)| (name.clone(), value(text))).collect()).ok()
     }
 
     #[test]

@@ -260,7 +260,7 @@ impl EpochTracker {
     ///
     /// The caller must complete all [`EpochOutput::Persist`] outputs before it sends the returned reply.
     pub fn handle_check(&mut self, now: Instant, from: NodeId, check: &EpochCheck) -> EpochCheckReply {
-        let peer_epochs = self.peer_epochs.get(&from).map(Vec::as_slice).unwrap_or_default();
+        let peer_epochs = self.peer_epochs.get(&from).map_or_default(Vec::as_slice);
         let is_missing = |epoch: &DiskEpoch| !covers_epoch(check.current, &check.previous, *epoch);
         let unknown: Vec<DiskEpoch> = peer_epochs.iter().copied().filter(is_missing).collect();
         let history = self.peer_histories.entry(from).or_default();

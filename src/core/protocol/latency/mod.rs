@@ -222,7 +222,7 @@ impl<P: Ord + Copy> LatencyTracker<P> {
     /// Returns the latest measurements of the link to `peer`.
     #[must_use]
     pub fn link(&self, peer: P) -> LinkStats {
-        self.peers.get(&peer).map(|state| state.link).unwrap_or_default()
+        self.peers.get(&peer).map_or_default(|state| state.link)
     }
 
     /// Records the transport's measurements of the link to `peer`.

@@ -100,7 +100,6 @@ impl RangePage {
     }
 
     /// Iterates over the items in the page.
-    #[must_use]
     pub fn rows(&self) -> impl DoubleEndedIterator<Item = RangeRow<'_>> + ExactSizeIterator {
         self.spans.iter().map(|span| self.row(span))
     }

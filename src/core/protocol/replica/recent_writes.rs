@@ -130,7 +130,6 @@ impl RecentWritesLogs {
     }
 
     /// Returns the partitions that have a log, in order.
-    #[must_use]
     pub fn partitions(&self) -> impl ExactSizeIterator<Item = PartitionId> {
         self.logs.keys().copied()
     }
@@ -234,7 +233,8 @@ impl RecentWrites {
         for (sequence, record) in stored {
             let EncodedEntry { wall_time, uses, .. } = EncodedEntry::parse(record)
                 .ok_or_else(|| ReadError(format!("entry {sequence} of the recent-writes log is corrupt")))?;
-            for mut bytes in uses.chunks_exact(USE_BYTES) {
+            for encoded in uses.as_chunks::<USE_BYTES>().0 {
+                let mut bytes = encoded.as_slice();
                 let dot = Dot::from_bits(bytes.get_u128());
                 let write_id = WriteId::new(bytes.get_u128());
                 let fingerprint = RequestFingerprint::from_bits(bytes.get_u64());

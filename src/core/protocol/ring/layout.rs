@@ -299,7 +299,6 @@ impl Layout {
     }
 
     /// Returns the owners of `partition`, in the order in which they are tried as coordinators.
-    #[must_use]
     pub fn owners(&self, partition: PartitionId) -> impl ExactSizeIterator<Item = NodeId> + '_ {
         self.owner_indices(partition)
             .iter()

@@ -157,7 +157,7 @@ impl MemberRegistry {
     pub fn removals_digest(&self) -> u64 {
         match self.removed.is_empty() {
             true => 0,
-            false => xxh3_64(&postcard::to_allocvec(&self.removed).expect("removals are always serializable")),
+            false => xxh3_64(&postcard::to_vec(&self.removed).expect("removals are always serializable")),
         }
     }
 
@@ -165,7 +165,7 @@ impl MemberRegistry {
     pub(super) fn addresses_digest(&self) -> u64 {
         match self.announced.is_empty() {
             true => 0,
-            false => xxh3_64(&postcard::to_allocvec(&self.announced).expect("addresses are always serializable")),
+            false => xxh3_64(&postcard::to_vec(&self.announced).expect("addresses are always serializable")),
         }
     }
 
@@ -189,7 +189,7 @@ impl MemberRegistry {
     /// Encodes the registry for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
-        postcard::to_allocvec(&(FORMAT, self)).expect("a member registry is always serializable")
+        postcard::to_vec(&(FORMAT, self)).expect("a member registry is always serializable")
     }
 
     /// Decodes and validates a registry that [`MemberRegistry::to_record`] encoded. Only the record's length limits the
@@ -200,8 +200,7 @@ impl MemberRegistry {
             Some(&other) => return Err(RegistryError::Format(other)),
             None => return Err(RegistryError::Malformed),
         }
-        let read = postcard::take_from_bytes::<(u8, Self)>(record).map_err(|_| RegistryError::Malformed)?;
-        let ((_, registry), []) = read else { return Err(RegistryError::Malformed) };
+        let (_, registry) = postcard::from_bytes_exact::<(u8, Self)>(record).map_err(|_| RegistryError::Malformed)?;
         let is_named =
             |removal: &Removal| !matches!(&removal.by, RemovedBy::Admin(name) if name.len() > ADMIN_BYTES_MAX);
         let is_own = |(node, (_, member)): (&NodeId, &(LayoutId, Member))| {

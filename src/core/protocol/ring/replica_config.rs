@@ -221,7 +221,7 @@ impl ReplicaConfig {
     /// Encodes the replica configuration for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
-        postcard::to_allocvec(&(FORMAT, self)).expect("a replica configuration is always serializable")
+        postcard::to_vec(&(FORMAT, self)).expect("a replica configuration is always serializable")
     }
 
     /// Decodes and validates a configuration that [`ReplicaConfig::to_record`] encoded. Only the record's length limits
@@ -232,8 +232,8 @@ impl ReplicaConfig {
             Some(&other) => return Err(ReplicaConfigError::Format(other)),
             None => return Err(ReplicaConfigError::Malformed),
         }
-        let read = postcard::take_from_bytes::<(u8, Self)>(record).map_err(|_| ReplicaConfigError::Malformed)?;
-        let ((_, config), []) = read else { return Err(ReplicaConfigError::Malformed) };
+        let (_, config) =
+            postcard::from_bytes_exact::<(u8, Self)>(record).map_err(|_| ReplicaConfigError::Malformed)?;
         // The placeholder of the only node in a layout names no node to query.
         if !config.is_known() && config.current.owners.is_empty() && config.pending.is_empty() {
             return Ok(config);

@@ -168,7 +168,7 @@ mod tests {
         for text in ["kv1:1", "Quorate-0.my_net.local.:65535", "10.0.0.1:7400", "[fd00::1]:7400"] {
             let address: HostPort = text.parse().unwrap();
             assert_eq!(address.to_string(), text.to_lowercase());
-            assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&address).unwrap()), Ok(address));
+            assert_eq!(postcard::from_bytes(&postcard::to_vec(&address).unwrap()), Ok(address));
         }
     }
 

@@ -96,7 +96,7 @@ pub struct ItemHeader {
 }
 
 /// The dots of some versions of an item.
-pub type Dots = SmallVec<[Dot; 2]>;
+pub type Dots = SmallVec<Dot, 2>;
 
 impl Siblings {
     /// Returns the length of the encoded item record in bytes.

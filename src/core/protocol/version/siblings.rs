@@ -63,7 +63,7 @@ impl Version {
 }
 
 /// The versions of an item. Most items have one, which needs no allocation.
-pub(super) type Versions = SmallVec<[Version; 1]>;
+pub(super) type Versions = SmallVec<Version, 1>;
 
 /// One copy of an item: its concurrent versions and the version vector of the writes that they replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -168,7 +168,7 @@ impl Siblings {
     ///
     /// A context cannot select versions individually, because it covers all earlier dots of an actor.
     pub fn replace(&mut self, stamp: Hlc, is_replaced: impl Fn(&Version) -> bool) {
-        for replaced in self.versions.drain_filter(|version| is_replaced(version)) {
+        for replaced in self.versions.extract_if(.., |version| is_replaced(version)) {
             self.vector.add(replaced.dot, stamp);
             self.receipts.close(stamp, |receipt| receipt.covered_at == Some(replaced.hlc));
         }

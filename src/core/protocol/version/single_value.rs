@@ -44,8 +44,8 @@ impl<'a> SingleValue<'a> {
     }
 
     fn vector(&self) -> impl Iterator<Item = VectorEntry> {
-        let entries = self.vector.chunks_exact(ENTRY_BYTES);
-        entries.map(|mut entry| VectorEntry::decode(&mut entry))
+        let (entries, _) = self.vector.as_chunks::<ENTRY_BYTES>();
+        entries.iter().map(|entry| VectorEntry::decode(&mut entry.as_slice()))
     }
 
     /// Returns the version vector entries that cover the item's current and replaced versions, as

@@ -31,7 +31,7 @@ impl VectorEntry {
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct VersionVector {
     /// An item that only its three owners have written needs no allocation.
-    entries: SmallVec<[VectorEntry; 3]>,
+    entries: SmallVec<VectorEntry, 3>,
 }
 
 impl VersionVector {
@@ -45,7 +45,7 @@ impl VersionVector {
     /// counters are positive.
     #[must_use]
     pub fn from_sorted(entries: impl IntoIterator<Item = VectorEntry>) -> Option<Self> {
-        let entries: SmallVec<[VectorEntry; 3]> = entries.into_iter().collect();
+        let entries: SmallVec<VectorEntry, 3> = entries.into_iter().collect();
         let is_sorted = entries.is_sorted_by(|a, b| a.dot.actor() < b.dot.actor());
         (is_sorted && entries.iter().all(|entry| entry.dot.counter() > 0)).then_some(Self { entries })
     }
@@ -116,7 +116,6 @@ impl VersionVector {
     }
 
     /// Returns the actor and counter of each version vector entry as a dot, in ascending order of actor.
-    #[must_use]
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Dot> + '_ {
         self.entries.iter().map(|entry| entry.dot)
     }
@@ -141,7 +140,7 @@ impl VersionVector {
 /// Collects entries in any order, keeping each actor's highest counter and timestamp. Ignores a counter of zero.
 impl FromIterator<VectorEntry> for VersionVector {
     fn from_iter<I: IntoIterator<Item = VectorEntry>>(entries: I) -> Self {
-        let mut entries: SmallVec<[VectorEntry; 3]> = entries.into_iter().collect();
+        let mut entries: SmallVec<VectorEntry, 3> = entries.into_iter().collect();
         entries.retain(|entry| entry.dot.counter() > 0);
         entries.sort_by_key(|entry| entry.dot.actor());
         entries.dedup_by(|next, kept| {

@@ -395,7 +395,7 @@ pub struct ReachTarget {
 
 /// Encodes a control message with postcard.
 pub fn encode_control<T: Serialize>(message: &T) -> Bytes {
-    postcard::to_allocvec(message).expect("control messages are serializable with postcard").into()
+    postcard::to_vec(message).expect("control messages are serializable with postcard").into()
 }
 
 /// Decodes a control message, allocating in proportion to the input only. `what` names the message in errors.

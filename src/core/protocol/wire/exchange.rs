@@ -221,7 +221,7 @@ impl DiffRequest {
         let mut reader = Reader::new(body);
         let partition = reader.partition()?;
         let mut leaves = LeafSet::default();
-        for word in leaves.0.iter_mut() {
+        for word in &mut leaves.0 {
             *word = reader.u64("leaves")?;
         }
         let after = reader.bytes_u16("cursor")?;

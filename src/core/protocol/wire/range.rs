@@ -309,7 +309,7 @@ impl RangeRequest {
 }
 
 fn encode_grouping(out: &mut impl Sink, grouping: Option<&Grouping>) {
-    let (offset, delimiter) = grouping.map(Grouping::parts).unwrap_or_default();
+    let (offset, delimiter) = grouping.map_or_default(Grouping::parts);
     out.put_u16(offset);
     put_bytes_u16(out, delimiter);
 }

@@ -71,8 +71,5 @@ impl<'a> SectionReader<'a> {
 }
 
 fn decode_all<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, MalformedSections> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        _ => Err(MalformedSections),
-    }
+    postcard::from_bytes_exact(bytes).map_err(|_| MalformedSections)
 }

@@ -317,7 +317,7 @@ impl NodeStatus {
     /// Returns the node's cluster settings for tables.
     #[must_use]
     pub fn table_defaults(&self) -> TableDefaults {
-        self.settings.effective.map(|settings| settings.tables()).unwrap_or_default()
+        self.settings.effective.map_or_default(|settings| settings.tables())
     }
 
     /// Decodes the result of [`Self::encode`].

@@ -399,7 +399,7 @@ impl Proposer {
         votes: VoteCollector,
         Promises { ballot, highest }: &Promises,
     ) {
-        let own_copy = || stored.map(|stored| stored.item.clone()).unwrap_or_default();
+        let own_copy = || stored.map_or_default(|stored| stored.item.clone());
         let mut base = own_copy();
         base.join_register(highest);
         if cx.shard.env().has_bug(InjectedBug::KeepOwnBase) {

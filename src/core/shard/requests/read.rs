@@ -183,7 +183,7 @@ impl ReadCoordinator {
             Ok(Some(stored)) if stored.is_header_only() => {
                 decode_header_reply(&operation.address, &stored.record, unverified)
             }
-            Ok(stored) => ReplicaRead::Full { item: stored.map(|stored| stored.item).unwrap_or_default(), unverified },
+            Ok(stored) => ReplicaRead::Full { item: stored.map_or_default(|stored| stored.item), unverified },
         };
         if cx.poll_durable(&operation.key, Ticket::Request(self.deferred.next_id())) {
             let local_slot = operation.local_slot;

@@ -176,7 +176,7 @@ impl Replicator {
         let local_slot = operation.local_slot;
         let initial_policy = cx.env().initial_policy(operation.address.table());
         let Ok(stored) = local else { return self.on_replica_write_failed(cx, id, local_slot) };
-        let mut item = stored.as_ref().map(|stored| stored.item.clone()).unwrap_or_default();
+        let mut item = stored.as_ref().map_or_default(|stored| stored.item.clone());
         let logged = cx.log_acknowledged(&key, stored.as_ref(), &merged);
         if item.join(&merged, initial_policy) {
             let record = item.to_record();
@@ -330,7 +330,7 @@ impl Replicator {
     /// waits for its link, a key hint delivers the write later.
     fn hint_unacked_owners(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.operation(id) else { return };
-        let slots = operation.write.as_ref().map(WriteQuorum::final_action).unwrap_or_default();
+        let slots = operation.write.as_ref().map_or_default(WriteQuorum::final_action);
         operation.stage = OperationStage::AwaitingHints;
         let deadline = cx.now().instant.after(Duration::from_millis(u64::from(BUDGET_MS_DEFAULT)));
         operation.deadline = deadline;

@@ -104,11 +104,8 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
                     _ => format!("the write is stored on {stored_on} and may still take effect"),
                 };
                 let required = plural(operation.required(), "copy");
-                let cause = operation
-                    .disk_full
-                    .as_ref()
-                    .map(|message| format!("; a replica said: {message}"))
-                    .unwrap_or_default();
+                let cause =
+                    operation.disk_full.as_ref().map_or_default(|message| format!("; a replica said: {message}"));
                 let message = format!(
                     "write quorum not met: {ack_count} of {required} in {elapsed_ms} ms ({missing} did not \
                      acknowledge); {outcome}; retry with the same write ID{cause}"

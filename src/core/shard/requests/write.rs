@@ -95,7 +95,7 @@ pub(super) fn merge_remote_item(
     operation: &Operation,
     existing: Option<&StoredItem>,
 ) -> Siblings {
-    let mut item = existing.map(|stored| stored.item.clone()).unwrap_or_default();
+    let mut item = existing.map_or_default(|stored| stored.item.clone());
     if let Some(reads) = operation.request.put().stage.reads() {
         item.join(&reads.item, cx.env().initial_policy(operation.address.table()));
     }

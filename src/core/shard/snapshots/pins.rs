@@ -359,8 +359,7 @@ impl Pins {
             let records = page.items.iter().zip(page.records).map(|(item, record)| PinnedRecord {
                 record: (!item.is_absent()).then_some(record),
                 initial_policy: ItemKey::parse(&item.key)
-                    .map(|(_, address)| cx.env().initial_policy(address.table()))
-                    .unwrap_or_default(),
+                    .map_or_default(|(_, address)| cx.env().initial_policy(address.table())),
             });
             encode_control(&records.collect::<Vec<_>>())
         });

@@ -666,7 +666,7 @@ impl TestCluster {
         let key = ItemKey::new(address, hash);
         let partition = partition_of(hash, layout.partition_bits());
         let record = self.nodes[at].disk.items.get(&(partition, key.as_bytes().clone()));
-        record.map(|record| Siblings::decode(record).unwrap()).unwrap_or_default()
+        record.map_or_default(|record| Siblings::decode(record).unwrap())
     }
 
     pub(super) fn item_key(&self, address: &Address) -> Bytes {

@@ -26,7 +26,7 @@ fn read(cluster: &mut TestCluster, pin: PinAddress, address: &Address) -> Result
     let request = SnapshotRequest::Pin { pin: PinAddress { partition, ..pin }, action: PinAction::Read(vec![key]) };
     let body = send(cluster, &request).map_err(|failure| failure.code)?;
     let records: Vec<PinnedRecord> = decode_control(&body, "records").unwrap();
-    let item = records[0].record.as_ref().map(|record| Siblings::decode(record).unwrap()).unwrap_or_default();
+    let item = records[0].record.as_ref().map_or_default(|record| Siblings::decode(record).unwrap());
     Ok(item.versions().iter().map(|version| version.value.clone()).collect())
 }
 

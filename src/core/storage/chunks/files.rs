@@ -243,7 +243,7 @@ impl ChunkStore {
         let health = lock(&self.health);
         stats.chunks.write_times = health.write_times;
         let busy_since = health.reads.busy_since.into_iter().chain(health.writes.busy_since).min();
-        stats.chunks.stalled_for = busy_since.map(|since| since.elapsed()).unwrap_or_default();
+        stats.chunks.stalled_for = busy_since.map_or_default(|since| since.elapsed());
         stats.chunks.io_errors = health.io_errors;
         stats.chunks.last_error_age = health.last_error_at.map(|at| at.elapsed());
     }
@@ -356,7 +356,7 @@ impl ChunkStore {
 
     /// Counts and logs a read that has found a file missing or corrupt.
     pub(super) fn report_corrupt(&self, partition: PartitionId, file: Option<FileName>, error: &str) {
-        let path = file.map(|name| file_path(self.root(), partition, name)).unwrap_or_default();
+        let path = file.map_or_default(|name| file_path(self.root(), partition, name));
         if let Some(errors) = self.count_error(|health| &mut health.corrupt_reads) {
             tracing::error!(path = %path.display(), error, errors, "a chunk file is missing or corrupt");
         }

@@ -128,7 +128,7 @@ impl Record {
     }
 
     fn store(&self, meta: MetaStore<'_>) -> Result<(), MetaError> {
-        let path = self.configured.as_deref().map(|path| path.as_os_str().as_bytes()).unwrap_or_default();
+        let path = self.configured.as_deref().map_or_default(|path| path.as_os_str().as_bytes());
         meta.put_record(meta::CHUNK_DIR, &[&self.id[..], &self.fingerprints, path].join(&b'\n'))
     }
 

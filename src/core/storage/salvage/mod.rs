@@ -117,7 +117,7 @@ impl SalvageState {
     }
 
     fn take_written(&self) -> BTreeSet<Bytes> {
-        lock(&self.written).as_mut().map(std::mem::take).unwrap_or_default()
+        lock(&self.written).as_mut().map_or_default(std::mem::take)
     }
 
     /// Returns the damage of a corrupt partition to its shard.

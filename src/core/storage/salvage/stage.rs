@@ -344,7 +344,7 @@ fn derived_rows(codec: &mut DigestCodec, partition: PartitionId, key: &[u8], sto
     if item.is_err() && Placeholder::decode(key, &Bytes::copy_from_slice(stored)).is_some() {
         rows.push(([&[KeyKind::LostItem as u8], key].concat().into(), Bytes::new()));
     }
-    let due = item.map(|item| item.due_times()).unwrap_or_default();
+    let due = item.map_or_default(|item| item.due_times());
     let due_row = |index: DueIndex| Some((index.row_key(index.position(due)?, key), Bytes::new()));
     rows.extend(DueIndex::ALL.into_iter().filter_map(due_row));
     rows

@@ -69,7 +69,7 @@ impl Substitutions {
 impl<T> Placeholders<T> {
     fn new(map: Option<UniqueMap<String, T>>) -> Self {
         let mut placeholders = BTreeMap::new();
-        for (placeholder, substitute) in map.map(|map| map.0).unwrap_or_default() {
+        for (placeholder, substitute) in map.map_or_default(|map| map.0) {
             placeholders.insert(placeholder, Substitution { shared: Arc::new(substitute), is_used: false });
         }
         Self(placeholders)

@@ -142,7 +142,7 @@ pub(crate) fn remove_if_dead<S: Store>(
             let index = index.clone();
             table.node_store.spawn(async move {
                 // After a failure, the next reader tries again.
-                fence_and_delete(&node, &index, &entry).await.map(drop).unwrap_or_default();
+                fence_and_delete(&node, &index, &entry).await.map_or_default(drop);
                 drop(slot);
             });
         }

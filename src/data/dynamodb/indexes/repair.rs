@@ -26,7 +26,7 @@ pub(crate) fn repair_later<S: Store>(table: &LeasedTable<S>, index: &IndexDefini
     let entry = entry.clone();
     table.node_store.spawn(async move {
         // After a failure, the next reader tries again.
-        repair(&node, &index, &entry).await.map(drop).unwrap_or_default();
+        repair(&node, &index, &entry).await.map_or_default(drop);
         drop(slot);
     });
 }

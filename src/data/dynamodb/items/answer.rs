@@ -31,7 +31,7 @@ fn encode_attributes(attributes: impl Into<Image>) -> Bytes {
 /// Returns the answer for `result`. There is none for an error that SDKs retry.
 pub(super) fn encode(write: &ItemWrite, result: &Result<Written, Error>, quota: Option<&ItemQuota>) -> Option<Vec<u8>> {
     let attributes = result.as_ref().map_or_else(|error| &error.item, |written| &written.attributes);
-    let returned = attributes.clone().map(encode_attributes).unwrap_or_default();
+    let returned = attributes.clone().map_or_default(encode_attributes);
     let tag = match result {
         Ok(_) if returned.is_empty() => return Some(Vec::new()),
         Ok(_) => APPLIED,
@@ -79,8 +79,8 @@ pub(super) fn replay(
         _ => {
             let (hash, updated) = payload.split_first_chunk().ok_or_else(|| lost_attributes(is_applied))?;
             let current = if is_applied { write.returned_attributes(image, image) } else { image.cloned() };
-            let mut rebuilt = current.map(Item::from).unwrap_or_default();
-            rebuilt.extend(decode(updated)?.map(Item::from).unwrap_or_default());
+            let mut rebuilt = current.map_or_default(Item::from);
+            rebuilt.extend(decode(updated)?.map_or_default(Item::from));
             let rebuilt = Image::from(rebuilt).undecoded();
             if xxh3_64(&encode_attributes(rebuilt.clone())).to_be_bytes() != *hash {
                 return Err(lost_attributes(is_applied));

@@ -163,7 +163,7 @@ pub(crate) async fn find_archived<S: Store>(
         return Ok(Receipts::default());
     }
     let newest = Box::pin(read_rows(table, item, revision, PAGE_ROWS_MIN)).await?;
-    Ok(newest.map(|(revision, row)| row.linked(revision)).unwrap_or_default())
+    Ok(newest.map_or_default(|(revision, row)| row.linked(revision)))
 }
 
 /// The receipts of an item, as far as a batch of writes needs them, and those that the batch adds.

@@ -86,9 +86,9 @@ fn window_start(now: WallTime) -> u64 {
 pub struct Receipts {
     /// The latest signature among `digests`.
     signed: u64,
-    digests: SmallVec<[u64; 4]>,
+    digests: SmallVec<u64, 4>,
     /// The length and the bytes of the answer for each digest.
-    answers: SmallVec<[u8; 16]>,
+    answers: SmallVec<u8, 16>,
     /// The item's previous receipts.
     earlier: Option<Link>,
 }
@@ -143,13 +143,13 @@ impl Receipts {
         self.signed = self.signed.max(invocation.signed);
         self.digests.push(invocation.digest);
         write_integer(answer.len() as u64, &mut self.answers);
-        self.answers.extend_from_slice(answer);
+        self.answers.extend(answer);
     }
 
     fn append(&mut self, later: &Self) {
         self.signed = self.signed.max(later.signed);
-        self.digests.extend_from_slice(&later.digests);
-        self.answers.extend_from_slice(&later.answers);
+        self.digests.extend(&later.digests);
+        self.answers.extend(&later.answers);
     }
 
     /// Returns the answer to an invocation. Only now are the answers validated, and a corrupt one is `Some(None)`.
@@ -176,7 +176,7 @@ impl Receipts {
     pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let signed = reader.integer()?;
         let digests = (0..reader.integer()?).map(|_| reader.array().map(u64::from_be_bytes)).collect::<Option<_>>()?;
-        let answers = SmallVec::from_slice(&reader.sized_bytes()?);
+        let answers = SmallVec::from(&reader.sized_bytes()?[..]);
         let earlier = match reader.byte()? {
             0 => None,
             1 => Some(Link { revision: Revision::new(u64::from_be_bytes(reader.array()?)), signed: reader.integer()? }),

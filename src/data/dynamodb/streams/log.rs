@@ -129,7 +129,7 @@ fn decode_slot(value: &Bytes) -> Slot {
 }
 
 fn parse_slot((sort, item): &(Bytes, GetReply)) -> Result<(u64, Slot), Error> {
-    let value = item.versions.last().map(|version| version.value.clone()).unwrap_or_default();
+    let value = item.versions.last().map_or_default(|version| version.value.clone());
     Ok((parse_number(sort)?, decode_slot(&value)))
 }
 

@@ -76,7 +76,7 @@ async fn read_marks<S: Store>(store: &S, address: &Address) -> Result<(Vec<Mark>
 /// Returns the slots of the latest mark of a stream, or none.
 pub(super) async fn latest_mark<S: Store>(store: &S, stream: &StreamDefinition) -> Result<Vec<u64>, Error> {
     let (mut marks, _) = read_marks(store, &marks_address(stream)).await?;
-    Ok(marks.pop().map(|mark| mark.slots).unwrap_or_default())
+    Ok(marks.pop().map_or_default(|mark| mark.slots))
 }
 
 /// Replaces the item that `basis` read. Returns the result, or `None` if another sweeper came first.

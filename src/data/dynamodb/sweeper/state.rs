@@ -79,12 +79,11 @@ pub(super) struct SavedState {
 
 impl SavedState {
     fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![FORMAT]).expect("all lengths in a state are known")
+        postcard::to_vec(&(FORMAT, self)).expect("all lengths in a state are known")
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (state, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()?;
-        rest.is_empty().then_some(state)
+        postcard::from_bytes_exact(bytes.strip_prefix(&[FORMAT])?).ok()
     }
 }
 
@@ -116,7 +115,7 @@ pub async fn read_status<S: Store>(store: &S, table: &TableDefinition) -> Result
     let backfill = state.backfill.filter(|pass| pass.fills_any(&unfilled_indexes(table)));
     Ok(SweepStatus {
         last_pass: state.swept_at.max(state.checked.as_ref().map(|result| result.ended_at)),
-        counts: state.checked.map(|result| result.counts).unwrap_or_default(),
+        counts: state.checked.map_or_default(|result| result.counts),
         backfill: backfill.map(|pass| pass.progress()),
     })
 }

@@ -144,14 +144,14 @@ fn valid_indexes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Index
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, vec![FORMAT]).expect("all lengths in a definition are known")
+    postcard::to_vec(&(FORMAT, value)).expect("all lengths in a definition are known")
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     let reason = match bytes.split_first() {
-        Some((&FORMAT, rest)) => match postcard::take_from_bytes(rest) {
-            Ok((value, [])) => return Ok(value),
-            _ => "it is corrupt",
+        Some((&FORMAT, rest)) => match postcard::from_bytes_exact(rest) {
+            Ok(value) => return Ok(value),
+            Err(_) => "it is corrupt",
         },
         _ => "its format is unknown to this version of Quorate",
     };

@@ -100,7 +100,7 @@ impl LeaseCache {
         }
         if *bytes + added <= CACHE_BYTES_MAX {
             *bytes += added;
-            let refresh = old.map(|old| old.refresh).unwrap_or_default();
+            let refresh = old.map_or_default(|old| old.refresh);
             tables.insert(name.without_arn(), CachedTable { lease: lease.clone(), refresh });
         }
         Some(lease)

@@ -106,7 +106,7 @@ impl WatchCursor {
 
 impl fmt::Display for WatchCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = postcard::to_extend(&self.0, vec![FORMAT]).expect("a cursor is always serializable");
+        let mut bytes = postcard::to_vec(&(FORMAT, &self.0)).expect("a cursor is always serializable");
         bytes.extend(xxh3_64(&bytes).to_be_bytes());
         f.write_str(&URL_SAFE_NO_PAD.encode(bytes))
     }
@@ -125,8 +125,8 @@ impl FromStr for WatchCursor {
         if *format != FORMAT {
             return Err(WatchCursorError::Format(*format));
         }
-        match postcard::take_from_bytes::<CursorState>(body) {
-            Ok((state, [])) if state.logs.is_valid() => Ok(Self(Box::new(state))),
+        match postcard::from_bytes_exact::<CursorState>(body) {
+            Ok(state) if state.logs.is_valid() => Ok(Self(Box::new(state))),
             _ => Err(WatchCursorError::Malformed),
         }
     }

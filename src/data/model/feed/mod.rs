@@ -72,7 +72,7 @@ pub trait FeedStore: ScanStore + SpawningStore {
     /// Returns the members whose logs a lock's waiter tries in turn for an item of `partition`. The default is all
     /// members, for a store that does not know the owners.
     fn owners(&self, _partition: PartitionId) -> Vec<NodeId> {
-        self.feed_cluster().map(|cluster| cluster.members).unwrap_or_default()
+        self.feed_cluster().map_or_default(|cluster| cluster.members)
     }
 
     /// Returns a time within which every write has been acknowledged or has failed.

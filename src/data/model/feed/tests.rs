@@ -201,7 +201,7 @@ impl Fixture {
             }
             Request::Get(address) => {
                 self.reads += 1;
-                let item = Some(self.get(&address)).filter(|_| !self.are_reads_failing);
+                let item = (!self.are_reads_failing).then_some(self.get(&address));
                 Response::Get(address, item)
             }
             Request::Scan(requests) => {

@@ -31,8 +31,7 @@ pub enum FormatError {
 
 /// Encodes the metadata of an object, bucket or upload for storage in an item.
 pub(super) fn encode(record: &impl Serialize) -> Bytes {
-    let out = postcard::to_extend(record, vec![FORMAT]);
-    out.expect("postcard can serialize every object store record").into()
+    postcard::to_vec(&(FORMAT, record)).expect("postcard can serialize every object store record").into()
 }
 
 /// Decodes the metadata of an object, bucket or upload from an item's value. `what` names the kind of metadata in
@@ -44,10 +43,7 @@ pub(super) fn decode<T: DeserializeOwned>(
 ) -> Result<T, FormatError> {
     match value.split_first() {
         Some((&FORMAT, _)) if value.len() > bytes_max => Err(FormatError::Malformed { what }),
-        Some((&FORMAT, record)) => match postcard::take_from_bytes(record) {
-            Ok((record, [])) => Ok(record),
-            _ => Err(FormatError::Malformed { what }),
-        },
+        Some((&FORMAT, record)) => postcard::from_bytes_exact(record).map_err(|_| FormatError::Malformed { what }),
         Some((&found, _)) => Err(FormatError::UnsupportedFormat { what, found }),
         None => Err(FormatError::Malformed { what }),
     }

@@ -170,7 +170,8 @@ pub(super) fn parts_table_address(upload: u128, sort: Bytes) -> Address {
 pub(super) fn parse_part_key(sort: &[u8]) -> Option<(u16, u128)> {
     let (number, extent) = sort.split_first_chunk()?;
     let number = u16::from_be_bytes(*number);
-    Some((number, u128::from_be_bytes(extent.try_into().ok()?))).filter(|_| (1..=PARTS_MAX).contains(&number))
+    let extent = u128::from_be_bytes(extent.try_into().ok()?);
+    (1..=PARTS_MAX).contains(&number).then_some((number, extent))
 }
 
 impl Upload {

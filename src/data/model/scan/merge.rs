@@ -76,7 +76,7 @@ impl<'a, S: ScanStore<Error: From<ScanError>>> PageReader<'a, S> {
     pub(super) async fn read_stripes(&mut self, stripes: u16) -> Result<bool, S::Error> {
         let scan = self.scan;
         let from = stripe_position(scan.first_key(), &[]);
-        let until = scan.end_key().map(|key| stripe_position(&key, &[])).unwrap_or_default();
+        let until = scan.end_key().map_or_default(|key| stripe_position(&key, &[]));
         // Three standard deviations above the mean, which about one stripe in a thousand exceeds.
         let mean = usize::from(scan.limit.div_ceil(stripes));
         let share = (mean + (9 * mean).isqrt() + 1).min(usize::from(scan.limit) + 1);

@@ -55,7 +55,7 @@ pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
             has_lost_data: has_new_disk || status.unverified || copies.clone().any(|copy| copy.unverified),
             copies: copies.map(|copy| (copy.partition, copy.bytes)).collect(),
             disks: disks(status, percent(stored.saturating_sub(chunks)), percent(chunks)).unwrap_or_default(),
-            purge: status.purge.as_ref().map(|purge| purge.status.clone()).unwrap_or_default(),
+            purge: status.purge.as_ref().map_or_default(|purge| purge.status.clone()),
         }
     };
     // While a change of the setting spreads, the most cautious value applies. A failed disk cannot store the change.

@@ -145,7 +145,7 @@ fn not_responding(
         return Finding::new(FindingKind::NodeDown, format!("{subject}: {reason}; {name} {ALIVE_TO_PEERS}"));
     }
     let down_for = member.down_for(observation.members);
-    let since = down_for.map(|time| format!(" (down for {})", units::age(time))).unwrap_or_default();
+    let since = down_for.map_or_default(|time| format!(" (down for {})", units::age(time)));
     // A peer may know more than the observer, such as that the member's certificate is refused.
     let witness = observation.responding().find_map(|(_, status)| {
         let peer = status.peers.iter().find(|peer| Some(peer.node) == member.node && !peer.connected)?;
@@ -154,7 +154,7 @@ fn not_responding(
     // Errors that differ only in their time limits say the same.
     let words = |error: &str| error.replace(|c: char| c.is_ascii_digit(), "");
     let witness = witness.filter(|(_, peer)| peer.error.as_deref().is_some_and(|error| words(error) != words(reason)));
-    let witness = witness.map(|(status, peer)| format!("; {}", cannot_reach(status, peer))).unwrap_or_default();
+    let witness = witness.map_or_default(|(status, peer)| format!("; {}", cannot_reach(status, peer)));
     let finding = Finding::new(FindingKind::NodeDown, format!("{subject}{since}: {reason}{witness}"));
     match member.node.zip(removal_advice(&name, down_for)) {
         Some((node, removal)) => finding.with_stop(node, removal),

@@ -168,7 +168,7 @@ impl ChangeProgress {
             Some(left) if left.as_secs() > 0 => format!(" in about {}", units::age(left)),
             Some(_) => String::new(),
         };
-        let since = since.map(|since| format!(" (for {})", units::age(since))).unwrap_or_default();
+        let since = since.map_or_default(|since| format!(" (for {})", units::age(since)));
         let waits = match self.is_done() {
             true => String::new(),
             false if self.required.contains(&node) => "; the change cannot finish until it returns".to_owned(),
@@ -186,7 +186,7 @@ impl ChangeProgress {
 fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberReason) -> String {
     let name = label_of(metadata.registry(), node);
     let layout = metadata.layout().id();
-    let address = metadata.registry().member(node).map(|member| member.address.to_string()).unwrap_or_default();
+    let address = metadata.registry().member(node).map_or_default(|member| member.address.to_string());
     let reason = match reason {
         NonMemberReason::NotJoined => "has an empty data directory; unless it rejoins through its seeds, add it",
         NonMemberReason::ConflictingParameters => {

@@ -97,6 +97,7 @@ impl Location {
 /// Returns the options of an HTTP client that also trusts the certificates in `AWS_CA_BUNDLE`.
 pub fn http_options() -> Result<ClientOptions, Box<dyn Error + Send + Sync>> {
     // reqwest uses the default provider of the process. An error means that it is already installed.
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, which is a documented limit")]
     drop(rustls::crypto::ring::default_provider().install_default());
     let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
     if let Some(path) = env::var_os("AWS_CA_BUNDLE") {

@@ -132,7 +132,7 @@ impl ServerProcess {
     pub(super) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             // Ignore errors: the process may already have exited.
-            child.kill().and_then(|()| child.wait()).map(drop).unwrap_or_default();
+            child.kill().and_then(|()| child.wait()).map_or_default(drop);
         }
     }
 

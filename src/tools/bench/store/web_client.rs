@@ -289,6 +289,7 @@ fn tls_connector(endpoints: &Endpoints) -> Result<TlsConnector, SettingsError> {
     if roots.is_empty() {
         return Err(SettingsError::field("ca", "found no trusted certificate; name the PEM file of the CA"));
     }
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, which is a documented limit")]
     let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")

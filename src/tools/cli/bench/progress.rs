@@ -36,7 +36,7 @@ impl RunObserver for ProgressDisplay {
             self.current = Some((*phase, bar));
         }
         if let Some((_, bar)) = &mut self.current {
-            bar.update(*done, || second.as_ref().map(format_second).unwrap_or_default());
+            bar.update(*done, || second.as_ref().map_or_default(format_second));
         }
     }
 }

@@ -10,7 +10,7 @@ use super::label::label_of;
 pub(super) fn describe_latest_change(current: &ClusterMetadata) -> String {
     let layout = current.layout();
     let by = if layout.author().is_empty() { String::new() } else { format!(" by {}", layout.author()) };
-    let changes = current.previous_layout().map(|before| describe_changes(current, before)).unwrap_or_default();
+    let changes = current.previous_layout().map_or_default(|before| describe_changes(current, before));
     let changes = if changes.is_empty() { String::new() } else { format!(" ({})", changes.join(", ")) };
     format!("{}{by}{changes}", layout.id())
 }

@@ -96,7 +96,7 @@ impl Losses {
                 failed.push((id, format!("the losses of {name} are unknown: {}", output::error_text(&error))));
                 (MemberReport::default(), Vec::new())
             });
-            let replicas = report.status.as_ref().map(|status| status.health.replicas.clone()).unwrap_or_default();
+            let replicas = report.status.as_ref().map_or_default(|status| status.health.replicas.clone());
             reports.insert(*id, report);
             for address in items {
                 losses.items.entry(address).or_default().insert(name.clone());

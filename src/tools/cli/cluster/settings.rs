@@ -235,7 +235,7 @@ pub(super) struct InitialSettings {
 impl InitialSettings {
     /// Checks the settings of a new cluster, or those of a repeated command against the `existing` cluster.
     pub(super) fn for_create(plan: &CreatePlan, existing: Option<&ClusterMetadata>) -> anyhow::Result<Self> {
-        let stored = existing.map(|cluster| cluster.settings().clone()).unwrap_or_default();
+        let stored = existing.map_or_default(|cluster| cluster.settings().clone());
         // No data is stored yet, so only quorums can have a consequence.
         let mut allowed = vec![Consequence::OversizedValues, Consequence::RepeatedWrites];
         allowed.extend(plan.allow_stale_reads.then_some(Consequence::StaleReads));

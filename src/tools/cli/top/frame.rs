@@ -62,7 +62,7 @@ impl Glyphs {
     /// Selects Unicode blocks in a UTF-8 locale, and ASCII otherwise.
     pub(super) fn from_locale() -> Self {
         let set = ["LC_ALL", "LC_CTYPE", "LANG"].iter().filter_map(std::env::var_os).find(|value| !value.is_empty());
-        let locale = set.map(|value| value.to_string_lossy().to_lowercase()).unwrap_or_default();
+        let locale = set.map_or_default(|value| value.to_string_lossy().to_lowercase());
         if locale.contains("utf-8") || locale.contains("utf8") { Self::Blocks } else { Self::Ascii }
     }
 

@@ -153,7 +153,7 @@ impl SnapshotCopy {
     async fn list(&self, partition: PartitionId) -> Result<Vec<ScannedItem>, RequestFailed> {
         let mut items: Vec<ScannedItem> = Vec::new();
         loop {
-            let after = items.last().map(|item| item.key.clone()).unwrap_or_default();
+            let after = items.last().map_or_default(|item| item.key.clone());
             let request =
                 ScanRequest { partition, limit: self.page_keys, table: Bytes::new(), after, use_quorum: true };
             let page = self.store.scan(request).await?;

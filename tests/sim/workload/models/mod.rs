@@ -212,7 +212,7 @@ impl ModelWorkload {
         let is_response_lost = self.rng.chance(sim.options.load.response_loss);
         let call = async move {
             let result = application.execute(request.attempt).await;
-            request.response.set(Some(result).filter(|_| !is_response_lost));
+            request.response.set((!is_response_lost).then_some(result));
             Ok(())
         };
         attempt.call = Some(call.boxed_local());

@@ -47,7 +47,7 @@ struct Write {
 impl Client {
     /// Creates one bucket after another, and enables its versioning while the clients use it.
     pub(super) async fn create_buckets(mut self) {
-        for number in 0.. {
+        for number in 0..usize::MAX {
             let bucket = Rc::new(SimBucket::new(number, self.rng.chance(self.options.rules), self.rng.chance(100_000)));
             let create = async |access: BucketAccess| {
                 let SimBucket { name, rules, .. } = &*access.bucket;

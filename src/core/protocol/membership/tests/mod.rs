@@ -143,8 +143,7 @@ impl TestCluster {
     }
 
     pub(super) fn apply_outputs(&mut self, me: u64) {
-        let outputs: Vec<_> =
-            self.nodes.get_mut(&me).map(|membership| membership.drain().collect()).unwrap_or_default();
+        let outputs: Vec<_> = self.nodes.get_mut(&me).map_or_default(|membership| membership.drain().collect());
         for output in outputs {
             match output {
                 GossipOutput::Send { to, bytes } => {

@@ -65,7 +65,7 @@ impl ShardContext<'_> {
         let (before, mut survivors) = if let Ok(ours) = ours {
             (
                 ours.as_ref().map(|stored| stored.summary(at.key)),
-                ours.as_ref().map(|stored| stored.item.clone()).unwrap_or_default(),
+                ours.as_ref().map_or_default(|stored| stored.item.clone()),
             )
         } else {
             let Some(read) = self.irreparable_read(at.key) else { return false };

@@ -133,7 +133,7 @@ impl BucketConfig {
     /// Returns the configuration that a read has found, or the default if there is none for `generation`.
     fn of(found: &GetReply, generation: BucketGeneration) -> Result<Self, FormatError> {
         let stored = found.versions.first().map(|version| Self::decode(&version.value)).transpose()?;
-        Ok(stored.filter(|(stored, _)| *stored == generation).map(|(_, config)| config).unwrap_or_default())
+        Ok(stored.filter(|(stored, _)| *stored == generation).map_or_default(|(_, config)| config))
     }
 }
 

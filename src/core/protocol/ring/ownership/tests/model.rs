@@ -73,7 +73,7 @@ struct ModelState {
 impl ModelState {
     fn registry(&self) -> MemberRegistry {
         let removal = || Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false };
-        self.dead.map(|node| MemberRegistry::default().with_removal(node, removal())).unwrap_or_default()
+        self.dead.map_or_default(|node| MemberRegistry::default().with_removal(node, removal()))
     }
 }
 
