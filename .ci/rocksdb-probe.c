@@ -3,7 +3,7 @@
 
 // From rocksdb/c.h, which need not be installed.
 enum { LZ4_COMPRESSION = 4 };
-void *rocksdb_options_create(void);
+void *rocksdb_options_create();
 void rocksdb_options_set_create_if_missing(void *options, unsigned char value);
 void rocksdb_options_set_compression(void *options, int compression);
 void *rocksdb_open(const void *options, const char *path, char **error);
@@ -14,7 +14,7 @@ int main(int argc, char **argv) {
     void *options = rocksdb_options_create();
     rocksdb_options_set_create_if_missing(options, 1);
     rocksdb_options_set_compression(options, LZ4_COMPRESSION);
-    char *error = NULL;
+    char *error = nullptr;
     void *database = rocksdb_open(options, argv[1], &error);
     if (error) {
         fprintf(stderr, "%s\n", error);

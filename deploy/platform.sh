@@ -15,8 +15,12 @@ run_program() { $emulator "$program" "$@"; }
 # Writes the program without its symbols: strip_program COPY
 strip_program() { "${tool_prefix}strip" -o "$1" "$program" && chmod 755 "$1"; }
 
-# Prints the paths of the shared libraries that the program loads.
+# Prints the paths of the shared libraries that the program loads. Debian's copies take precedence over those of a
+# separately installed compiler, which the loader of an image would not find.
 list_libraries() {
-    if [[ -z $emulator ]]; then ldd "$program"; else $emulator -E LD_TRACE_LOADED_OBJECTS=1 "$program"; fi |
-        grep -o '/[^ ]*'
+    if [[ -z $emulator ]]; then
+        LD_LIBRARY_PATH=/lib/$arch-linux-gnu ldd "$program"
+    else
+        $emulator -E LD_TRACE_LOADED_OBJECTS=1 "$program"
+    fi | grep -o '/[^ ]*'
 }

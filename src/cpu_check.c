@@ -3,29 +3,17 @@
 // The check is not in `main`, because RocksDB's static initializers and Rust's runtime run earlier, and may already use
 // the missing instructions. `build.rs` compiles this file for any x86-64 processor.
 
-#include <cpuid.h>
 #include <stdio.h>
 #include <unistd.h>
 
 // `EXIT_PERMANENT_ERROR` of the command line, after which systemd does not restart a node.
-#define EXIT_PERMANENT_ERROR 78
+static constexpr int EXIT_PERMANENT_ERROR = 78;
 
-struct registers {
-    unsigned eax, ebx, ecx, edx;
-};
-
-// Returns zeros if the processor lacks the leaf.
-static struct registers read_cpuid(unsigned leaf) {
-    struct registers result = {0};
-    __get_cpuid_count(leaf, 0, &result.eax, &result.ebx, &result.ecx, &result.edx);
-    return result;
-}
-
-static void check_cpu(void) {
+static void check_cpu() {
     __builtin_cpu_init();
     const struct {
         const char *name;
-        unsigned is_present;
+        bool is_present;
     } features[] = {
         // The built-in function also checks that the kernel saves the AVX registers.
         {"AVX", __builtin_cpu_supports("avx")},
@@ -36,11 +24,10 @@ static void check_cpu(void) {
         {"PCLMULQDQ", __builtin_cpu_supports("pclmul")},
         {"POPCNT", __builtin_cpu_supports("popcnt")},
         {"SSE4.2", __builtin_cpu_supports("sse4.2")},
-        // Older compilers lack these names.
-        {"CMPXCHG16B", read_cpuid(1).ecx & bit_CMPXCHG16B},
-        {"F16C", read_cpuid(1).ecx & bit_F16C},
-        {"LZCNT", read_cpuid(0x80000001).ecx & bit_LZCNT},
-        {"MOVBE", read_cpuid(1).ecx & bit_MOVBE},
+        {"CMPXCHG16B", __builtin_cpu_supports("cmpxchg16b")},
+        {"F16C", __builtin_cpu_supports("f16c")},
+        {"LZCNT", __builtin_cpu_supports("lzcnt")},
+        {"MOVBE", __builtin_cpu_supports("movbe")},
     };
     unsigned missing = 0;
     for (size_t at = 0; at < sizeof features / sizeof *features; at++) {
@@ -56,4 +43,4 @@ static void check_cpu(void) {
 }
 
 // The loader calls this before all initializers, including those of shared libraries.
-__attribute__((used, section(".preinit_array"))) static void (*const preinit)(void) = check_cpu;
+[[gnu::used, gnu::section(".preinit_array")]] static void (*const preinit)() = check_cpu;

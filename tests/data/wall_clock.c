@@ -8,12 +8,11 @@
 
 static volatile sig_atomic_t jumps;
 
-static void jump(int number) {
-    (void)number;
+static void jump(int) {
     jumps++;
 }
 
-__attribute__((constructor)) static void install(void) {
+[[gnu::constructor]] static void install() {
     signal(SIGUSR1, jump);
 }
 
