@@ -81,9 +81,16 @@ on_debian "tar -xf $name.tar.gz -C /usr/local --strip-components 1" 'quorate get
 
 on_debian 'apt-get update -qq
     apt-get install -qq --no-install-recommends ./quorate_*.deb
-    id quorate
-    apt-get install -qq --no-install-recommends python3-venv
-    python3 -m venv .venv
-    .venv/bin/pip install --no-index ./quorate-*.whl' \
-    '.venv/bin/python -c "import quorate
-print(quorate.Client.from_profile(\".quorate/client.toml\").table(\"default\").get(\"greeting\").value)" | grep hello'
+    id quorate' 'quorate get greeting | grep -x hello'
+
+# Debian's Python is too old for the wheel, which therefore runs outside of a container.
+python3 -m venv .venv
+.venv/bin/pip install --no-index dist/quorate-*.whl
+(
+    PATH=$PWD/package/usr/bin:$PATH
+    quorate dev --base-port "$port" </dev/null &
+    trap 'kill $!; wait' EXIT
+    timeout 120 sh -c 'until quorate put greeting hello; do sleep 0.2; done'
+    .venv/bin/python -c 'import quorate
+print(quorate.Client.from_profile(".quorate/client.toml").table("default").get("greeting").value)' | grep hello
+)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from ssl import SSLContext
 from typing import Any
 
-from ._runtime import HttpRequest, NoResponse, Response, T, starts_stream
+from ._runtime import HttpRequest, NoResponse, Response, starts_stream
 
 try:
     from aiohttp import ClientError, EofStream, StreamReader
@@ -165,7 +165,7 @@ class AsyncioRuntime:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def call_blocking(self, function: Callable[[], T]) -> T:
+    async def call_blocking[T](self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
 
     async def shield(self, coroutine: Coroutine[Any, Any, None]) -> None:

@@ -14,8 +14,6 @@ There are no mutexes, which a fork could leave locked. Threads share deques, who
 attributes, where a race costs at most an attempt, a lookup or a probe.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import os

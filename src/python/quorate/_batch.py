@@ -3,7 +3,7 @@
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Generic, Protocol, Self
+from typing import Any, Protocol, Self
 
 from ._attempts import Attempts
 from ._endpoint import JSON, Endpoint
@@ -11,7 +11,6 @@ from ._errors import BatchError, Error, Indeterminate, Rejected, Unavailable
 from ._models import update_fields, validate_names
 from ._request import Request, ResourcePath
 from ._retry import Failure, Operation, Write
-from ._runtime import T
 from ._transport import Transport
 from ._values import Data, Expiry, Fields, Item, WriteResult, expiry_fields, to_base64, to_json
 
@@ -29,7 +28,7 @@ class AnyTable(Protocol):
     def _endpoint(self) -> Endpoint: ...
 
 
-class Pending(Generic[T]):
+class Pending[T]:
     """An operation of a batch, whose result is available after the `with` block."""
 
     def __init__(self, endpoint: Endpoint, kind: str, fields: Fields, decode: Callable[[Fields], T]) -> None:
@@ -188,7 +187,7 @@ class BaseBatch:
         fields |= expiry_fields(ttl) | table._endpoint.write_options
         return self._append(table, kind, fields, WriteResult._decode)
 
-    def _append(self, table: AnyTable, kind: str, fields: Fields, decode: Callable[[Fields], T]) -> Pending[T]:
+    def _append[T](self, table: AnyTable, kind: str, fields: Fields, decode: Callable[[Fields], T]) -> Pending[T]:
         if self._queue is None:
             raise RuntimeError("the batch is not open; queue operations inside `with client.batch() as batch`")
         if table._endpoint.transport is not self._transport:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Coroutine, Iterator
 from functools import wraps
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from ._batch import BaseBatch
 from ._blocking_runtime import BlockingRuntime
@@ -10,16 +10,15 @@ from ._client import BaseClient
 from ._endpoint import Endpoint, Listing
 from ._lock import AsyncLock
 from ._models import AsyncRecord, AsyncRow, AsyncSet
-from ._runtime import Runtime, T, run
+from ._runtime import Runtime, run
 from ._table import AsyncTable
 from ._values import Duration, TableInfo
 from ._watch import AsyncWatch, Change, Checkpoint
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def adapt(method: Callable[Concatenate[Any, P], R], convert: Callable[[R], T]) -> Callable[Concatenate[Any, P], T]:
+def adapt[**P, R, T](
+    method: Callable[Concatenate[Any, P], R], convert: Callable[[R], T]
+) -> Callable[Concatenate[Any, P], T]:
     """Returns a method that calls `method` on `self._inner` and converts its result."""
 
     @wraps(method, assigned=["__name__", "__doc__"])
@@ -29,20 +28,20 @@ def adapt(method: Callable[Concatenate[Any, P], R], convert: Callable[[R], T]) -
     return adapted
 
 
-def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+def blocking[**P, T](method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
     return adapt(method, run)
 
 
-def iterating(method: Callable[Concatenate[Any, P], Listing[T]]) -> Callable[Concatenate[Any, P], Iterator[T]]:
+def iterating[**P, T](method: Callable[Concatenate[Any, P], Listing[T]]) -> Callable[Concatenate[Any, P], Iterator[T]]:
     return adapt(method, _iterate)
 
 
-def _iterate(listing: Listing[T]) -> Iterator[T]:
+def _iterate[T](listing: Listing[T]) -> Iterator[T]:
     while page := run(listing._next_page()):
         yield from page
 
 
-class Wrapper(Generic[T]):
+class Wrapper[T]:
     """The synchronous view of an object of the asynchronous API."""
 
     def __init__(self, inner: T) -> None:

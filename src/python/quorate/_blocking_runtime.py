@@ -15,16 +15,16 @@ from http.client import HTTPConnection, HTTPException, HTTPResponse
 from ssl import SSLContext, SSLSocket, SSLWantReadError, SSLWantWriteError
 from typing import Any
 
-from ._runtime import HttpRequest, NoResponse, Response, T, run, starts_stream
+from ._runtime import HttpRequest, NoResponse, Response, run, starts_stream
 
 # The most bytes of a stream that are read at once.
 READ_BYTES_MAX = 65_536
 
 # One guard per process ID, because a server that forks in C runs no hooks and may leave the parent's guard locked.
-_fork_guards: dict[int, "threading.RLock"] = {}
+_fork_guards: dict[int, threading.RLock] = {}
 
 
-def _fork_guard() -> "threading.RLock":
+def _fork_guard() -> threading.RLock:
     """Returns a mutex that delays `os.fork`."""
     return _fork_guards.setdefault(os.getpid(), threading.RLock())
 
@@ -184,7 +184,7 @@ class BlockingRuntime:
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 
-    async def call_blocking(self, function: Callable[[], T]) -> T:
+    async def call_blocking[T](self, function: Callable[[], T]) -> T:
         return function()
 
     async def shield(self, coroutine: Coroutine[Any, Any, None]) -> None:

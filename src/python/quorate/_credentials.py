@@ -10,10 +10,9 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
 
-FilePath: TypeAlias = str | os.PathLike[str]
-Token: TypeAlias = str | Callable[[], str | Awaitable[str]]
+type FilePath = str | os.PathLike[str]
+type Token = str | Callable[[], str | Awaitable[str]]
 
 LOG = logging.getLogger("quorate")
 

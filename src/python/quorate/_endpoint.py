@@ -4,13 +4,13 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Generic, Self
+from typing import Any, Self
 
 from ._attempts import Attempts
 from ._errors import Error
 from ._request import Request, ResourcePath
 from ._retry import CasWrite, Failure, LongWrite, Operation, UnrepeatableWrite, Write
-from ._runtime import Response, T
+from ._runtime import Response
 from ._transport import Transport
 from ._values import Data, Expiry, Fields, expiry_fields
 
@@ -99,7 +99,7 @@ class Endpoint:
         return await send(operation, request, Attempts(self.transport, self.timeout, is_urgent=self.is_urgent))
 
 
-class Listing(Generic[T]):
+class Listing[T]:
     """An asynchronous iterator that fetches pages on demand. After an error or a cancellation, it can continue."""
 
     def __init__(

@@ -1,11 +1,8 @@
 """Exceptions. Details are attributes instead of constructor arguments, so that every exception can be pickled."""
 
-from __future__ import annotations
+from typing import Self
 
-from typing import TYPE_CHECKING, Self
-
-if TYPE_CHECKING:
-    from ._values import Item, PreparedUpdate
+lazy from ._values import Item, PreparedUpdate
 
 
 class Error(Exception):
@@ -35,8 +32,7 @@ class Indeterminate(Error):
     def find(cls, error: BaseException | None) -> Self | None:
         """Returns the write that a `CancelledError`, `TimeoutError` or `KeyboardInterrupt` has left undecided."""
         while error is not None and not isinstance(error, cls):
-            # Before Python 3.11.3, `asyncio.timeout` does not name the cancellation as its cause.
-            error = error.__cause__ or (error.__context__ if isinstance(error, TimeoutError) else None)
+            error = error.__cause__
         return error
 
 

@@ -11,8 +11,6 @@ The change feed only tells a waiter when to read. The next waiter always follows
 reads, and follow the feed only if heartbeats are rarer than these reads.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -21,7 +19,7 @@ import time
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from itertools import takewhile
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from ._credentials import LOG
 from ._errors import ConditionFailed, Error, Indeterminate, LockBusy, LockLost, NotApplied, Rejected, Unavailable
@@ -29,9 +27,7 @@ from ._runtime import RANDOM
 from ._values import Duration, Item, to_seconds
 from ._wakeups import Wakeups
 from ._watch import AsyncWatch
-
-if TYPE_CHECKING:
-    from ._table import AsyncTable
+lazy from ._table import AsyncTable
 
 # These limits and times, in seconds, equal those of the Rust client, which explains them.
 ENTRIES_MAX = 256

@@ -71,7 +71,7 @@ class Failure:
         status = response.status
         try:
             failure = cls.decode(response.json()["error"])
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except ValueError, LookupError, TypeError, AttributeError:
             # A proxy has responded, or the node could not parse the request. The body may echo the token.
             failure = cls(
                 f"{url} responded with HTTP status {status} ({response.reason})",

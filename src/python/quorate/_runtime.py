@@ -9,9 +9,7 @@ import random
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from ssl import SSLContext
-from typing import Any, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Protocol
 
 # Unaffected by `random.seed` and by forks.
 RANDOM = random.SystemRandom()
@@ -112,7 +110,7 @@ class Runtime(Protocol):
 
     async def sleep(self, seconds: float) -> None: ...
 
-    async def call_blocking(self, function: Callable[[], T]) -> T: ...
+    async def call_blocking[T](self, function: Callable[[], T]) -> T: ...
 
     async def shield(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Runs a coroutine to its end, even if the caller is canceled."""
@@ -126,7 +124,7 @@ def starts_stream(request: HttpRequest, status: int, headers: Mapping[str, str])
     return request.is_stream and status == 200 and headers.get("content-type", "").startswith("text/event-stream")
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that never suspends, and returns its result."""
     try:
         coroutine.send(None)

@@ -376,7 +376,7 @@ class AsyncTable:
         if not self.name.endswith(".cas"):
             raise ValueError(f"cannot {action} in {self.name!r}; use a table whose name ends in .cas")
 
-    def _with_timeout(self, limit: float) -> "AsyncTable":
+    def _with_timeout(self, limit: float) -> AsyncTable:
         return AsyncTable(replace(self._endpoint, timeout=min(limit, self._endpoint.timeout)))
 
 

@@ -5,17 +5,17 @@ import math
 from base64 import b64decode, b64encode
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Literal, Self, TypeAlias
+from typing import Any, Final, Literal, Self
 from urllib.parse import quote_from_bytes
 
 from ._errors import Siblings
 
-Data: TypeAlias = bytes | bytearray | memoryview | str
-Duration: TypeAlias = float | timedelta
-Expiry: TypeAlias = Duration | datetime
-Fields: TypeAlias = dict[str, Any]
-Conflicts: TypeAlias = Literal["siblings", "lww"]
-TableQuorum: TypeAlias = Literal["strict", "sloppy", "default"]
+type Data = bytes | bytearray | memoryview | str
+type Duration = float | timedelta
+type Expiry = Duration | datetime
+type Fields = dict[str, Any]
+type Conflicts = Literal["siblings", "lww"]
+type TableQuorum = Literal["strict", "sloppy", "default"]
 
 NEVER: Final = math.inf
 """The `ttl` of a permanent value. It overrides the table's TTL."""
