@@ -14,7 +14,7 @@ jobs:
     # The artifacts need the C library of this Debian release. The system tests mount disks and start containers,
     # whose overlay file systems cannot be stored on that of this container.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       volumes: [/tmp, /var/tmp, /var/lib/containers]
     steps:
@@ -27,10 +27,13 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+          environment-name: toolchains
+          create-args: gxx=16 nodejs=26 python=3.15
       - name: Prepare the container
         run: |
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
+          echo "$MAMBA_ROOT_PREFIX/envs/toolchains/bin" >>"$GITHUB_PATH"
       - run: .ci/run
       - if: github.ref_type == 'tag'
         run: make release book ARCH='x86_64 aarch64'

@@ -29,7 +29,9 @@ fn missing_or_old_compiler_gets_one_line_with_the_remedy() {
     install_rust("1.9.0");
     assert_refused(&command, &["1.9.0 is older than", "rustup update"]);
     install_rust("1.200.0");
-    assert_refused(&command, &["missing: g++", "install"]);
+    assert_refused(&command, &["cannot run cc", "version 16 or later"]);
+    shell("echo echo gcc 9.5.0 > cc && chmod +x cc", bin.path()).expect_code(0);
+    assert_refused(&command, &["cc 9.5.0 is too old", "version 16 or later"]);
 }
 
 #[test]

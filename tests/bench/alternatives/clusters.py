@@ -254,7 +254,8 @@ class Cassandra(Cluster):
             "logback.configurationFile": "logback.xml",
         }
         return [
-            "java",
+            # Cassandra 5.0 runs on no later Java.
+            next(Path("/usr/lib/jvm").glob("java-17-openjdk-*/bin/java")),
             # This collector takes the least CPU time, which is the main figure.
             *("-XX:+UseParallelGC", "-Xms3g", "-Xmx3g", "-XX:-RestrictContended"),
             # A compiler thread that exits would take its share of the CPU time with it.

@@ -1,6 +1,6 @@
 // Two devices update one shopping cart concurrently, and the next reader merges their writes.
 //
-// Start a cluster with `make run`, then:
+// Needs Go 1.27 or later. Start a cluster with `make run`, then:
 //
 //	go run src/api/http/examples/shopping_cart.go [NODE_URL...]
 //
@@ -114,7 +114,7 @@ func main() {
 	// Writing the union with the context of that read replaces both siblings.
 	var products []string
 	seen := map[string]bool{}
-	for _, product := range strings.Split(strings.Join(values, ","), ",") {
+	for product := range strings.SplitSeq(strings.Join(values, ","), ",") {
 		if !seen[product] {
 			seen[product] = true
 			products = append(products, product)

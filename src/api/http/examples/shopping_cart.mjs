@@ -1,6 +1,6 @@
 // Two devices update one shopping cart concurrently, and the next reader merges their writes.
 //
-// Needs Node 18 or later, and no packages. Start a cluster with `make run`, then:
+// Needs Node.js 26 or later, and no packages. Start a cluster with `make run`, then:
 //
 //     node src/api/http/examples/shopping_cart.mjs [NODE_URL...]
 //
