@@ -45,13 +45,18 @@ pub(crate) fn cluster_command(cluster: &TestCluster, arguments: &[&str]) -> Comm
     cluster.without_profile().arg("cluster").args(arguments).args(admin).run()
 }
 
+/// Returns whether a commit failed because healing changed the layout, as either the command or the node has noticed.
+fn is_overtaken_by_healing(error: &str) -> bool {
+    error.contains("by automatic healing was committed first") || error.contains("(set by automatic healing)")
+}
+
 /// Plans a cluster change and commits that plan. Like an operator, plans again if healing has changed the layout.
 pub(crate) fn change(cluster: &TestCluster, change_args: &[&str]) {
     let (plan, done) = wait_for("the plan is committed", || {
         let plan = cluster_command(cluster, &[&["change"], change_args].concat()).expect_code(0).text();
         let name = plan.split("--commit ").nth(1).unwrap_or_else(|| panic!("no --commit in {plan}")).trim();
         let done = cluster_command(cluster, &[&["change"], change_args, &["--commit", name]].concat());
-        if done.stderr.contains("by automatic healing was committed first") {
+        if is_overtaken_by_healing(&done.stderr) {
             return Err(done.stderr);
         }
         Ok((plan, done.expect_code(0).text()))
