@@ -224,6 +224,9 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     let python = concat!(env!("CARGO_MANIFEST_DIR"), "/src/python");
     let wheel = format!("python-client -B -m pip wheel --no-index --no-deps --no-build-isolation -w admin '{python}'");
     shell_with_timeout(&wheel, directory.path(), TIMEOUT).expect_code(0);
+    // The application's host would otherwise have only Debian's Python, which is too old for the wheel.
+    let add_python = r#"mkdir bin && ln -s "$(python3 -c 'import sys; print(sys.executable)')" bin/python3"#;
+    shell_with_timeout(add_python, directory.path(), TIMEOUT).expect_code(0);
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
         fs::write(&path, text).expect("write the file");
