@@ -2,6 +2,7 @@
 
 mod address;
 mod durability;
+mod excerpt;
 mod expiry;
 mod grouping;
 mod histogram;
@@ -16,6 +17,7 @@ mod time;
 
 pub use address::{Address, AddressError, SortKey, TableKindError, TableName};
 pub use durability::Durability;
+pub use excerpt::{excerpt, shorten};
 pub use expiry::{Expiry, ExpiryError};
 pub use grouping::{Grouping, end_of_prefix};
 pub use histogram::{BatchSizes, Histogram, Scale, Seconds, SiblingCounts};
