@@ -290,10 +290,9 @@ fn no_fact_is_read_from_the_text_of_an_error() {
         "core/pki/tls.rs",
         "core/transport/close_code.rs",
         "data/dynamodb/value/request.rs",
-        // These read the errors of RocksDB, of the operating system and of a node of 0.4.0, which have no types.
+        // These read the errors of RocksDB and of the operating system, which have no types.
         "core/storage/database.rs",
         "core/storage/salvage/bad_sectors.rs",
-        "core/transport/handshake.rs",
         "server/node/disk_space.rs",
         "server/node/fd_limits.rs",
     ];

@@ -35,11 +35,6 @@ use crate::stats::{TransportEvent, TransportStats};
 const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// Size of a frame's length prefix in bytes.
 const LENGTH_BYTES: usize = 4;
-/// The highest protocol version of quorate 0.4.0, from which no rolling upgrade is possible.
-const RETIRED_VERSION_MAX: u8 = 9;
-/// The end of the reason with which a node of quorate 0.4.0 refuses this release. It closes the connection without
-/// sending a `Hello`, so only this text shows its version.
-const RETIRED_REFUSAL: &str = " to 9; upgrade the older one";
 
 /// A policy that decides whether an authenticated peer may open a QUIC session. Implemented for closures over an
 /// `Identity`.
@@ -139,10 +134,7 @@ pub async fn connect(
         let identity = certificate.identity.clone();
         let (mut send, mut receive) = connection.open_bi().await?;
         write_hello(&mut send, our_hello, options.purpose).await?;
-        let (_, hello) = read_hello(&mut receive).await.map_err(|error| match error {
-            SessionError::ConnectionLost(reason) if reason.ends_with(RETIRED_REFUSAL) => SessionError::RetiredRelease,
-            error => error,
-        })?;
+        let (_, hello) = read_hello(&mut receive).await?;
         let version = negotiate(our_hello, &hello, &identity)?;
         check_expected(expected, &identity)?;
         Ok((Peer::new(connection.clone(), certificate, hello, version), send, receive))
@@ -204,9 +196,6 @@ fn read_error(error: quinn::ReadExactError) -> SessionError {
 
 /// Validates the peer's handshake message and returns the highest protocol version that both sides support.
 fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, SessionError> {
-    if theirs.version_max <= RETIRED_VERSION_MAX {
-        return Err(SessionError::RetiredRelease);
-    }
     let version = ours.version_max.min(theirs.version_max);
     if version < ours.version_min.max(theirs.version_min) {
         return Err(SessionError::VersionMismatch {

@@ -45,16 +45,11 @@ pub enum SessionError {
     DuplicateHello,
     /// The two sides have no protocol version in common.
     #[error(
-        "no common protocol version: the peer supports {} to {}, this process {} to {}; upgrade the older one",
+        "no common protocol version: the peer supports {} to {}, this process {} to {}; upgrade the older one, \
+         as \"Versions and upgrades\" in the manual describes",
         theirs.0, theirs.1, ours.0, ours.1
     )]
     VersionMismatch { ours: (u8, u8), theirs: (u8, u8) },
-    /// The peer runs a release from before the first compatible one. The message is also sent to that peer.
-    #[error(
-        "no common protocol version: quorate 0.4.0 and earlier cannot connect to later releases; replace an old \
-         client; to move an old cluster, back up with 0.4.0, and restore into a new cluster"
-    )]
-    RetiredRelease,
     /// The cluster's format level rules out a session between the two nodes.
     #[error(transparent)]
     Formats(#[from] FormatMismatch),
@@ -130,7 +125,6 @@ impl SessionError {
                 Some(CloseCode::TimedOut)
             }
             Self::VersionMismatch { .. }
-            | Self::RetiredRelease
             | Self::Formats(_)
             | Self::ClusterMismatch { .. }
             | Self::HashSeedMismatch

@@ -235,7 +235,7 @@ impl RosterAuthorizer {
         let reason = match error {
             _ if is_removed => RejectionReason::Removed,
             _ if role.is_none() => RejectionReason::Revoked,
-            SessionError::VersionMismatch { .. } | SessionError::RetiredRelease => RejectionReason::Version,
+            SessionError::VersionMismatch { .. } => RejectionReason::Version,
             SessionError::ClusterMismatch { .. }
             | SessionError::HashSeedMismatch
             | SessionError::ParameterMismatch

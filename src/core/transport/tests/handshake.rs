@@ -99,7 +99,8 @@ const HELLOS_OF_0_4_0: [&str; 2] = [
     "0000003e0701000000000000000000000000000000000000000000000000000000000000080901dcfe92dfb38287dae2e6a9fbda93f08d\
      bad2010000000000000000",
 ];
-const REMEDY: &str = "back up with 0.4.0, and restore into a new cluster";
+const REMEDY: &str = "the peer supports 8 to 9, this process 10 to 10; upgrade the older one, as \"Versions and \
+                      upgrades\" in the manual describes";
 
 fn from_hex(text: &str) -> Bytes {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
@@ -127,16 +128,6 @@ fn hello_is_still_encoded_as_by_0_4_0() {
         let header = Header::new(Kind::Hello, 0, 0, LayoutId::default());
         assert_eq!(Frame::new(header, encode_control(&hello)).to_bytes(), captured);
     }
-}
-
-#[tokio::test]
-async fn refusal_by_0_4_0_is_reported_with_the_remedy() {
-    let fixture = Fixture::new();
-    let refusal = "no common protocol version: the peer supports 10 to 10, this process 8 to 9; upgrade the older one";
-    let policy = |_: &Identity| Err(refusal.to_owned());
-    let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), hello(Some(SERVER)), policy, echo);
-    let error = fixture.connect(Role::Node(PEER), &server).await.unwrap_err().to_string();
-    assert!(error.ends_with(REMEDY), "{error}");
 }
 
 #[tokio::test]
