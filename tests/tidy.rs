@@ -349,7 +349,7 @@ fn files_are_created_only_through_the_helper() {
         "src/core/storage/",
         "src/server/health/disk_probe.rs",
         // These open existing files and pipes.
-        "src/tools/backup/repository/location.rs",
+        "src/tools/backup/storage/mod.rs",
         "src/tools/backup/repository/marker.rs",
         "src/tools/cli/lock/supervisor.rs",
     ];

@@ -10,7 +10,7 @@ use quorate_protocol::wire::{Body as _, Kind, WriteMode};
 
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
 use crate::support::s3::S3Client;
-use crate::support::s3_proxy::S3Request;
+use crate::support::s3_proxy::{S3Fault, S3Request};
 use crate::support::{RawConnection, frame, runtime};
 use crate::wait_for;
 
@@ -287,16 +287,17 @@ fn read_only_principal_backs_up_all_data_but_no_credentials() {
     assert_eq!(access(), before);
 }
 
-/// By default, `object_store` gives up after ten retries, which take only a few seconds.
+/// The outage begins with the first request, and is longer than the retries of a server that has never responded.
 #[test]
 #[ignore = "system"]
 fn backup_outlasts_an_outage_of_the_s3_server() {
     let site = Site::small();
     let repository = site.host_repository("r");
     let mut backup = repository.proxied(site.backup(&repository, "create"));
-    for _ in 0..12 {
-        assert!(backup.run_until(0, |request| request.uploads("/started/")));
-        backup.reject();
+    for _ in 0..10 {
+        assert!(backup.run_until(0, |_| true));
+        backup.fail(S3Fault::Status(503, "SlowDown"));
     }
-    backup.expect_code(0);
+    let (code, log) = backup.inject(|_| None);
+    assert!(code == Some(0) && log.contains("retrying for up to 10m"), "{log}");
 }

@@ -11,7 +11,7 @@ use crate::backup_schedule::advance_to_day;
 use crate::backup_status::{CORRUPT, record_with};
 use crate::clock_skew::clock_shim;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
-use crate::support::s3_proxy::S3Request;
+use crate::support::s3_proxy::{S3Fault, S3Request};
 use crate::support::{Process, shell};
 use crate::wait_for;
 
@@ -259,7 +259,7 @@ fn run_service(source: &Site, store: &Site, repository: &Repository, capacity: u
     }
     let is_refused = |request: &S3Request| request.uploads("/") && store.hosted_files("r/").len() >= capacity;
     let command = source.backup(repository, &line.replace("$PRUNE_OPTIONS", prune_options));
-    repository.proxied(command).deny(is_refused).0 == Some(0)
+    repository.proxied(command).inject(|request| is_refused(request).then_some(S3Fault::Status(507, ""))).0 == Some(0)
 }
 
 #[test]
@@ -305,8 +305,11 @@ fn planted_names_decide_nothing() {
     assert!(!newest.starts_with("9999"), "{newest}");
     assert_counts(&source.create(&repository), &[("changed", 0)]);
     repository.command("prune --keep-last 2").run().expect_code(1).expect_stderr(&[PLANTED]);
-    repository.assert_restores(&source);
+    // The file could also be the corrupt manifest of the newest backup.
+    repository.command("verify latest").run().expect_code(1).expect_stderr(&[PLANTED, "--remove"]);
+    repository.run(&format!("verify {newest} --read-data"));
     repository.run(&format!("prune --remove {PLANTED}"));
+    repository.assert_restores(&source);
     assert_eq!((repository.ids().len(), &repository.ids()[0]), (2, &newest));
 }
 

@@ -4,6 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use md5::{Digest as _, Md5};
 use serde_json::{Value as Json, json};
 
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_same, id, random_bytes};
@@ -226,7 +229,7 @@ impl Drop for ChildGuard {
 
 #[test]
 #[ignore = "system"]
-fn minio_serves_as_a_repository() {
+fn minio_bucket_with_object_lock_serves_as_a_repository() {
     let source = Site::small();
     let address = source.cluster.ports.http(1);
     let s3 = S3Client::new(address, &json!({ "access_key": "backup", "secret_key": "backup-secret" }));
@@ -237,8 +240,14 @@ fn minio_serves_as_a_repository() {
     let _minio = ChildGuard(minio.stdin(Stdio::null()).spawn().expect("failed to start minio; run `make deps-system`"));
     source.fill_with_every_kind();
     wait_for("MinIO creates a bucket", || {
-        s3.http.try_request("PUT", &s3.presign("PUT", "/store", None), &[], &[])?.check_status(200)
+        let lock = ("x-amz-bucket-object-lock-enabled", "true");
+        s3.http.try_request("PUT", &s3.presign("PUT", "/store", Some(lock)), &[lock], &[])?.check_status(200)
     });
+    let retention = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+                     <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    let digest = STANDARD.encode(Md5::digest(retention));
+    let target = s3.presign("PUT", "/store?object-lock=", None);
+    s3.http.request("PUT", &target, &[("content-md5", &digest)], retention.as_bytes()).expect(200);
     let repository = Repository::on_s3(&s3, "s3://store");
     let ids = [0, 1].map(|seed| write_and_back_up(&source, &repository, seed));
     repository.run("prune --keep-last 1");

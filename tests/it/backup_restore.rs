@@ -387,7 +387,7 @@ fn restore_with_interference(
     let cluster = Cluster::new(&client, &progress, None, DEADLINE);
     let key = BackupKey::load(&repository.dir.path().join("backup.key"))?;
     let location = Location::Directory(repository.path(""));
-    let repository = runtime.block_on(quorate_backup::Repository::open(location, Some(key)))?;
+    let repository = runtime.block_on(quorate_backup::Repository::open(location, Some(key), |_| {}))?;
     let backup = runtime.block_on(repository.latest(&mut Defects::default()))?.expect("there is a backup");
     let options = RestoreOptions {
         selection: None,
@@ -474,7 +474,7 @@ fn plan_names_missing_items_and_refuses_to_delete_them() {
     let progress = Progress::default();
     let cluster = Cluster::new(&client, &progress, None, DEADLINE);
     let key = BackupKey::load(&repository.dir.path().join("backup.key")).unwrap();
-    let opened = quorate_backup::Repository::open(Location::Directory(repository.path("")), Some(key));
+    let opened = quorate_backup::Repository::open(Location::Directory(repository.path("")), Some(key), |_| {});
     let opened = runtime.block_on(opened).unwrap();
     for (table, count, is_refused) in [("unreadable", 1, true), ("intact", 1, false), ("intact", 2, true)] {
         let mut backup = runtime.block_on(opened.latest(&mut Defects::default())).unwrap().unwrap();

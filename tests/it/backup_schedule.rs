@@ -85,8 +85,12 @@ fn before_selects_the_newest_earlier_backup_or_is_refused() {
     restore("1s --resume").expect_code(2).expect_stderr(&["the ID"]);
 
     flip_bit(&repository.path(&format!("backups/{}", id(&second))));
-    let plan = restore(recovery_point(&third)).expect_code(0).expect_stderr(&["warning", &id(&second)]).text();
-    assert!(plan.contains(&id(&first)), "{plan}");
+    let fourth = site.create(&repository);
+    let plan = restore(recovery_point(&fourth)).expect_code(0).expect_stderr(&["warning", &id(&second)]).text();
+    assert!(plan.contains(&id(&third)), "{plan}");
+    flip_bit(&repository.path(&format!("backups/{}", id(&fourth))));
+    wait_for("the corrupt backup is a candidate", || restore("0s").check_code(1));
+    restore("0s").expect_stderr(&["unusable", &id(&fourth)]);
 
     Site::small().create(&repository);
     let last = site.create(&repository);

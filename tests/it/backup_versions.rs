@@ -1,6 +1,7 @@
 //! Backups, restores and losses of versioned buckets.
 
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use futures_util::TryStreamExt as _;
@@ -21,6 +22,7 @@ use crate::clock_skew::set_clock;
 use crate::corruption::open_database;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
 use crate::support::objects::parse_path;
+use crate::support::s3::S3Client;
 use crate::support::{ClusterOptions, TestCluster, runtime, shell};
 use crate::{wait_for, wait_for_slowly};
 
@@ -418,6 +420,45 @@ fn corrupt_and_repair_versions(loses_row: bool) {
     assert_counts(&site.create(&repository), &[("objects", 9), ("missing", 0)]);
 }
 
+/// Runs a shell command in which the remote `q` is `site`, with the access key of `key`.
+fn run_with_rclone(site: &Site, key: &S3Client, line: &str, directory: &Path) {
+    let environment = format!(
+        "unset AWS_CA_BUNDLE; export RCLONE_CONFIG_Q_TYPE=s3 RCLONE_CONFIG_Q_PROVIDER=Other \
+         RCLONE_CONFIG_Q_ACCESS_KEY_ID={} RCLONE_CONFIG_Q_SECRET_ACCESS_KEY={} RCLONE_CONFIG_Q_ENDPOINT=http://{}",
+        key.key_id, key.secret, site.s3.http.address
+    );
+    shell(&format!("{environment}; {line}"), directory).expect_code(0);
+}
+
+/// Returns a time that separates the earlier writes from the later ones, although S3 times are rounded to seconds.
+fn pass_a_second() -> String {
+    let between = SystemTime::now() + Duration::from_secs(1);
+    let after = between + Duration::from_secs(1);
+    wait_for("the time has passed", || after.elapsed().map(drop).map_err(|error| error.to_string()));
+    humantime::format_rfc3339_seconds(between).to_string()
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn rclone_recovers_a_deleted_repository_from_a_versioned_bucket() {
+    let site = Site::small();
+    let store = Site::small();
+    store.s3.create_versioned("store");
+    let repository = store.host_repository("r");
+    for seed in 0..2 {
+        site.fill("t", 0..20, seed);
+        site.create(&repository);
+        repository.run("prune --keep-last 1");
+    }
+    let before = pass_a_second();
+    for file in store.hosted_files("r/") {
+        store.delete_object(&format!("store/{file}"));
+    }
+    let line = format!("rclone copy --s3-version-at {before} q:store/r recovered");
+    run_with_rclone(&store, &store.s3, &line, repository.dir.path());
+    repository.with_env("QUORATE_BACKUP_REPOSITORY", "recovered").assert_restores(&site);
+}
+
 #[test]
 #[ignore = "soak-s3"]
 fn rclone_reads_the_tree_from_before_a_bad_sync_from_a_restored_backup() {
@@ -425,26 +466,15 @@ fn rclone_reads_the_tree_from_before_a_bad_sync_from_a_restored_backup() {
     let target = Site::small();
     let repository = Repository::local();
     // The restore brings the access key of the source.
-    let run = |site: &Site, line: &str| {
-        let environment = format!(
-            "unset AWS_CA_BUNDLE; export RCLONE_CONFIG_Q_TYPE=s3 RCLONE_CONFIG_Q_PROVIDER=Other \
-             RCLONE_CONFIG_Q_ACCESS_KEY_ID={} RCLONE_CONFIG_Q_SECRET_ACCESS_KEY={} RCLONE_CONFIG_Q_ENDPOINT=http://{}",
-            source.s3.key_id, source.s3.secret, site.s3.http.address
-        );
-        shell(&format!("{environment}; {line}"), repository.dir.path()).expect_code(0);
-    };
+    let run = |site: &Site, line: &str| run_with_rclone(site, &source.s3, line, repository.dir.path());
     source.s3.create_versioned("docs");
     run(&source, "mkdir -p good/dir bad && echo draft > good/plan && echo x > good/gone && rclone sync good q:docs");
     run(&source, "echo final plan > good/plan && rm good/gone && head -c 6000000 /dev/urandom > good/dir/parts");
     run(&source, "rclone sync --s3-upload-cutoff 5M good q:docs");
-    let before = SystemTime::now() + Duration::from_secs(1);
-    // S3 times can be rounded to seconds.
-    let after = before + Duration::from_secs(1);
-    wait_for("the time has passed", || after.elapsed().map(drop).map_err(|error| error.to_string()));
+    let before = pass_a_second();
     run(&source, "echo wrong > bad/plan && echo junk > bad/junk && rclone sync bad q:docs");
     source.create(&repository);
     target.restore(&repository, "latest");
-    let before = humantime::format_rfc3339_seconds(before);
     run(&target, &format!("rclone copy --s3-version-at {before} q:docs then && diff -r good then"));
     run(&target, "rclone copy q:docs now && diff -r bad now");
 }

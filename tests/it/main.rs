@@ -17,6 +17,8 @@ mod addresses;
 mod allocations;
 mod audit;
 mod backup;
+mod backup_credentials;
+mod backup_faults;
 mod backup_protection;
 mod backup_real_data;
 mod backup_repository;

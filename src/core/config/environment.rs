@@ -18,10 +18,11 @@ use crate::suggest::nearest;
 pub const PROFILE_VARIABLE: &str = "QUORATE_PROFILE";
 
 /// `QUORATE_*` variables that belong to other commands, the build or the tests.
-const NON_FIELD_VARIABLES: [&str; 9] = [
+const NON_FIELD_VARIABLES: [&str; 10] = [
     PROFILE_VARIABLE,
     "QUORATE_BACKUP_KEY_FILE",
     "QUORATE_BACKUP_REPOSITORY",
+    "QUORATE_USE_AWS_ROLE",
     "QUORATE_FENCE",
     "QUORATE_CACHE",
     "QUORATE_CACHE_USED",

@@ -9,6 +9,7 @@ use quorate_model::objects::{ObjectError, UnknownItem};
 use quorate_protocol::types::plural;
 
 use crate::repository::{BackupId, FORMAT};
+use crate::storage::StorageError;
 
 pub(crate) type Result<T, E = BackupError> = std::result::Result<T, E>;
 
@@ -35,8 +36,8 @@ pub enum BackupError {
     #[error("the key does not match {path}, so none of the backups can be read; use the key file of this repository")]
     WrongKey { path: String },
     /// The directory or the S3 server failed.
-    #[error("cannot {action} {path}: {source}")]
-    Storage { action: &'static str, path: String, source: Box<dyn std::error::Error + Send + Sync> },
+    #[error(transparent)]
+    Storage(#[from] StorageError),
     /// A file that the operation needs is unusable.
     #[error(transparent)]
     File(#[from] FileDefect),
@@ -80,9 +81,9 @@ impl BackupError {
         }
     }
 
-    /// Returns whether the repository did not accept a file.
-    pub(crate) fn is_failed_upload(&self) -> bool {
-        matches!(self.without_item(), Self::Storage { action: "write", .. })
+    /// Returns whether the repository had no space for a file.
+    pub(crate) fn is_repository_full(&self) -> bool {
+        matches!(self.without_item(), Self::Storage(error) if error.is_full())
     }
 
     /// Names the item that was being copied. An unusable file is reported by its own name instead.
@@ -121,6 +122,9 @@ pub enum Defect {
     /// The file does not exist.
     #[error("is missing")]
     Missing,
+    /// Listings show the file, but reads do not find it, or fail although those of other files succeed.
+    #[error("is listed, but cannot be read")]
+    Unreadable,
     /// The file was truncated or extended.
     #[error("has {found} bytes instead of {expected}")]
     WrongSize {

@@ -7,7 +7,8 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `repository` | File names, encryption, markers and the storage backends |
+//! | `storage` | Files in a directory or on an S3 server, with retries and credentials |
+//! | `repository` | File names, encryption and markers |
 //! | `manifest` | The description of one backup, whose upload commits it |
 //! | `dynamodb` | The definitions of DynamoDB tables in a manifest |
 //! | `segment` | The formats in which the items of a partition are stored |
@@ -29,6 +30,7 @@ mod prune;
 mod repository;
 mod restore;
 mod segment;
+mod storage;
 mod verify;
 
 pub use cluster::Cluster;
@@ -39,12 +41,11 @@ pub use progress::Progress;
 pub use prune::{PrunePlan, Retention, SweepStats};
 #[doc(hidden)]
 pub use repository::fuzzing;
-pub use repository::{
-    BackupId, BackupKey, Location, MarkerGuard, RETRIES_AFTER_OPEN, RETRIES_ON_OPEN, Repository, http_options,
-};
+pub use repository::{BackupId, BackupKey, MarkerGuard, Repository};
 pub use restore::{
     Collection, DynamoDbName, ExistingPolicy, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection,
 };
+pub use storage::{DirectoryEntries, FileContent, Location, Storage, StorageError, WarningSink, http_client};
 pub use verify::{VerifyDepth, verify};
 
 /// The number of partitions that an operation works on at a time. Their owners differ, which spreads the load.

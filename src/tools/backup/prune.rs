@@ -114,9 +114,9 @@ impl Snapshot {
     async fn read(repository: &Repository) -> Result<Self> {
         loop {
             let names = repository.manifest_names().await?;
-            let (markers, stale_markers) = repository.markers().await?;
+            let files = repository.markers().await?.require_readable()?;
             if repository.manifest_names().await? == names {
-                return Ok(Self { names, markers, stale_markers });
+                return Ok(Self { names, markers: files.authentic, stale_markers: files.invalid });
             }
         }
     }
@@ -232,7 +232,8 @@ impl<'a> PrunePlan<'a> {
         let newest = self.kept.last().map(|manifest| manifest.id);
         self.snapshot.retain_markers(|marker| match (marker.kind, marker.state(wall_clock_now(), storage_time)) {
             (_, OwnerState::Running) | (MarkerKind::Restore, OwnerState::Interrupted) => true,
-            (MarkerKind::Backup, state) => state == resumable && marker.content.parent == newest,
+            // A parent above the newest backup has a manifest that cannot be read at present.
+            (MarkerKind::Backup, state) => state == resumable && marker.content.parent >= newest,
             _ => false,
         });
     }
@@ -315,7 +316,7 @@ impl<'a> PrunePlan<'a> {
         if !self.removed.is_empty() {
             let _lock = repository.exclude_unmarked_readers().await?;
             // Planning takes a while, and a restore that has started since must remain resumable.
-            let (markers, _) = repository.markers().await?;
+            let markers = repository.markers().await?.require_readable()?.authentic;
             let new = markers.iter().filter(|marker| !self.snapshot.stale_markers.contains(&marker.path()));
             if let Some(id) = new.flat_map(|marker| marker.content.backups()).find(|id| self.removed.contains(id)) {
                 return Err(BackupError::Refused(format!(

@@ -123,7 +123,10 @@ impl PartitionCheck<'_> {
                 }
             }
             let Some(file) = manifest.partition(directory.source, directory.partition) else { continue };
-            let read = async { self.inventory.require(&file).map(|_| directory.read_manifest(&file))?.await };
+            let read = async {
+                self.inventory.require(&file).await?;
+                directory.read_manifest(&file).await
+            };
             for segment in defects.absorb(manifest.id, read.await)?.unwrap_or_default().segments {
                 let decode = async || {
                     let _memory = self.memory.reserve(segment.bytes.saturating_add(segment.data.size.into())).await;
@@ -140,7 +143,7 @@ impl PartitionCheck<'_> {
 
     async fn index(&self, backup: BackupId, segment: &Segment, defects: &mut Defects) -> Result<ItemCounts> {
         let mut counts = ItemCounts::default();
-        self.inventory.require(&segment.index)?;
+        self.inventory.require(&segment.index).await?;
         if segment.has_blobs || self.depth == VerifyDepth::Data || self.must_read(backup, &segment.index) {
             for entry in segment.read_index(self.inventory.directory).await? {
                 let (_, entry) = entry?;
@@ -177,13 +180,19 @@ impl PartitionCheck<'_> {
 
     /// Checks a file that refers to no other. `decode` runs at most once per file.
     async fn file(&self, backup: BackupId, file: &FileRef, decode: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
-        let state = self.inventory.require(file)?;
+        let state = self.inventory.require(file).await?;
         if state.get() == FileState::Referenced && self.must_read(backup, file) {
-            state.set(match decode().await {
+            state.set(match self.inventory.confirm_read(file, decode().await).await {
+                Err(BackupError::File(FileDefect { defect: Defect::Unreadable, .. })) => FileState::Unreadable,
                 Err(BackupError::File(_)) => FileState::Corrupt,
                 other => other.map(|()| FileState::Intact)?,
             });
         }
-        if state.get() == FileState::Corrupt { Err(self.inventory.directory.corrupt(file)) } else { Ok(()) }
+        let defect = match state.get() {
+            FileState::Corrupt => Defect::Corrupt,
+            FileState::Unreadable => Defect::Unreadable,
+            _ => return Ok(()),
+        };
+        Err(FileDefect { path: self.inventory.directory.path(file), defect }.into())
     }
 }

@@ -27,8 +27,11 @@ use super::text_table::{TableCell, TableColumn, TextTable};
 use super::units;
 
 mod before;
+mod name;
 mod restore;
 mod schedule;
+
+use name::BackupName;
 
 /// The time limit of one attempt of a request. Requests queue behind each other, so it exceeds the default.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -170,21 +173,6 @@ struct IncompleteBackups {
     message: String,
 }
 
-/// A backup as it is named on the command line.
-#[derive(Debug, Clone, Copy)]
-enum BackupName {
-    Latest,
-    Id(BackupId),
-}
-
-impl std::str::FromStr for BackupName {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text == "latest" { Ok(Self::Latest) } else { text.parse().map(Self::Id) }
-    }
-}
-
 fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
     let size: ByteSize = text.strip_suffix("/s").unwrap_or(text).parse().map_err(|error| format!("{error}"))?;
     let rate = NonZeroU64::new(size.as_bytes()).filter(|rate| rate.get() >= 1024);
@@ -278,7 +266,9 @@ impl BackupArgs {
     }
 
     async fn open(&self) -> anyhow::Result<Repository> {
-        Ok(Repository::open(self.location()?, self.key_file.as_deref().map(BackupKey::load).transpose()?).await?)
+        let location = self.location()?;
+        let key = self.key_file.as_deref().map(BackupKey::load).transpose()?;
+        Ok(Repository::open(location, key, print_warning).await?)
     }
 
     fn print(&self, json: &Json, text: &str) -> anyhow::Result<()> {
@@ -295,7 +285,7 @@ impl BackupArgs {
         let key = || {
             key_file.map(|path| if path.exists() { BackupKey::load(path) } else { BackupKey::create(path) }).transpose()
         };
-        let name = Repository::init(location, key).await?.location().to_string();
+        let name = Repository::init(location, key, print_warning).await?.location().to_string();
         let advice = key_file.map_or_else(
             || "it is not encrypted, so backups leave out tokens and access keys".to_owned(),
             |path| format!("keep a copy of {} in a safe place; no backup can be read without it", path.display()),
@@ -309,7 +299,7 @@ impl BackupArgs {
     async fn recover(&self, location: Location) -> anyhow::Result<()> {
         let key = self.key_file.as_deref().map(BackupKey::load).transpose()?;
         let name = location.to_string();
-        let backups = Repository::recover(location, key).await?;
+        let backups = Repository::recover(location, key, print_warning).await?;
         let mut lines = vec![format!("recovered repository {name}; check that these backups are its own:")];
         lines.extend(backups.iter().map(|(id, cluster)| format!("backup {id} of cluster {cluster:.8}")));
         let backups = backups.iter().map(|(id, cluster)| json!({ "id": id.to_string(), "cluster": cluster }));
@@ -456,20 +446,6 @@ impl BackupArgs {
     }
 }
 
-impl BackupName {
-    async fn resolve(self, repository: &Repository) -> anyhow::Result<BackupId> {
-        if let Self::Id(id) = self {
-            return Ok(id);
-        }
-        let mut defects = Defects::default();
-        let latest = repository.latest(&mut defects).await?;
-        if !defects.is_empty() {
-            output::print_stderr(format!("warning: `latest` ignores these files:\n{defects}").trim_end());
-        }
-        latest.map(|backup| backup.id).ok_or_else(|| no_backup(repository))
-    }
-}
-
 /// Returns a line with the instant, the pause and the absent nodes of a new backup.
 fn describe_snapshot(backup: &BackupManifest) -> String {
     let Some(snapshot) = &backup.snapshot else {
@@ -501,6 +477,11 @@ fn require_complete(backup: &BackupManifest) -> anyhow::Result<()> {
         listed.iter().map(describe).collect::<String>(),
         if *count > listed.len() as u64 { "  and others\n" } else { "" },
     )
+}
+
+/// Shows a warning of a repository or an export.
+pub(crate) fn print_warning(warning: &str) {
+    output::print_stderr(&format!("warning: {warning}"));
 }
 
 fn no_backup(repository: &Repository) -> anyhow::Error {

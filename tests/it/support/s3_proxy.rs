@@ -38,23 +38,25 @@ impl ProxiedCommand {
         }
     }
 
-    /// Answers the held request with status 503 instead of forwarding it.
-    pub(crate) fn reject(&mut self) {
-        let response = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-        self.held.take().expect("a request is held").client.write_all(response).expect("failed to respond");
+    /// Answers the held request with a fault.
+    pub(crate) fn fail(&mut self, fault: S3Fault) {
+        self.held.take().expect("a request is held").respond(self.server, Some(fault));
     }
 
-    /// Answers the remaining requests that match with status 403, and forwards the others. Returns the exit code and
-    /// the output.
-    pub(crate) fn deny(mut self, matches: impl Fn(&S3Request) -> bool) -> (Option<i32>, String) {
+    /// Answers each remaining request with the fault that `choose` returns, or else forwards it. Returns the exit code
+    /// and the output.
+    pub(crate) fn inject(mut self, mut choose: impl FnMut(&S3Request) -> Option<S3Fault>) -> (Option<i32>, String) {
         while let Some(request) = self.next_request() {
-            if matches(request) {
-                let response = b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-                // The command may have abandoned the request.
-                self.held.take().expect("a request is held").client.write_all(response).unwrap_or_default();
+            if let Some(fault) = choose(request) {
+                self.fail(fault);
             }
         }
         (self.process.wait().code(), self.process.log())
+    }
+
+    /// Like [`Self::inject`], with status 403 for the requests that match.
+    pub(crate) fn deny(self, matches: impl Fn(&S3Request) -> bool) -> (Option<i32>, String) {
+        self.inject(|request| matches(request).then_some(S3Fault::Status(403, "AccessDenied")))
     }
 
     /// Forwards all remaining requests, and asserts that the command exits with `code`.
@@ -66,7 +68,7 @@ impl ProxiedCommand {
     /// Forwards the held request and holds the next one. Returns `None` once the command has exited.
     fn next_request(&mut self) -> Option<&S3Request> {
         if let Some(request) = self.held.take() {
-            request.forward(self.server).expect("failed to forward the request");
+            request.respond(self.server, None);
         }
         let started = Instant::now();
         while self.process.is_running() {
@@ -81,6 +83,25 @@ impl ProxiedCommand {
         }
         None
     }
+}
+
+/// A wrong answer of an S3 server, or of a proxy in front of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum S3Fault {
+    /// A status and an error code. The server does not get the request.
+    Status(u16, &'static str),
+    /// Status 200 and this body. The server does not get the request.
+    Body(&'static str),
+    /// A redirect to this address. The server does not get the request.
+    Redirect(SocketAddr),
+    /// The server's response, which breaks off in the middle of its body, or before its end if it has none.
+    CutBody,
+    /// The server's response, with a flipped bit in the middle of its body.
+    FlippedBit,
+}
+
+impl S3Fault {
+    pub(crate) const NOT_FOUND: Self = Self::Status(404, "NoSuchKey");
 }
 
 /// A request that the server has not yet received.
@@ -111,12 +132,22 @@ impl S3Request {
         self.download_path().is_some_and(|path| path.contains(part))
     }
 
+    /// Returns whether the request lists files.
+    pub(crate) fn is_listing(&self) -> bool {
+        self.downloads("list-type=")
+    }
+
+    /// Returns the request line and the headers.
+    pub(crate) fn head(&self) -> &str {
+        &self.head
+    }
+
     /// Returns whether the request can change the bucket.
     pub(crate) fn is_write(&self) -> bool {
         !self.head.starts_with("GET ") && !self.head.starts_with("HEAD ")
     }
 
-    fn read(client: TcpStream) -> io::Result<Self> {
+    pub(crate) fn read(client: TcpStream) -> io::Result<Self> {
         let (mut reader, mut head) = (BufReader::new(client), String::new());
         while !head.ends_with("\r\n\r\n") {
             if reader.read_line(&mut head)? == 0 {
@@ -129,13 +160,36 @@ impl S3Request {
         Ok(Self { client: reader.into_inner(), head, body })
     }
 
-    fn forward(mut self, server: SocketAddr) -> io::Result<()> {
-        let (mut server, mut response) = (TcpStream::connect(server)?, Vec::new());
+    /// Sends the server's response or the fault to the client, which may have abandoned the request.
+    pub(crate) fn respond(mut self, server: SocketAddr, fault: Option<S3Fault>) {
+        let document = |status: u16, body: &str| {
+            let headers = "etag: \"0\"\r\nlast-modified: Fri, 08 Jan 2027 00:00:00 GMT\r\nconnection: close";
+            format!("HTTP/1.1 {status} Fault\r\ncontent-length: {}\r\n{headers}\r\n\r\n{body}", body.len()).into_bytes()
+        };
+        let mut response = match fault {
+            Some(S3Fault::Status(status, code)) => document(status, &format!("<Error><Code>{code}</Code></Error>")),
+            Some(S3Fault::Redirect(address)) => {
+                format!("HTTP/1.1 307 Fault\r\nlocation: http://{address}/\r\nconnection: close\r\n\r\n").into_bytes()
+            }
+            Some(S3Fault::Body(body)) => document(200, body),
+            _ => self.forward(server).expect("failed to forward the request"),
+        };
+        let body = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("the response has a head") + 4;
+        let middle = body.midpoint(response.len());
+        match fault {
+            Some(S3Fault::CutBody) => response.truncate(middle - 1),
+            Some(S3Fault::FlippedBit) if middle < response.len() => response[middle] ^= 1,
+            _ => {}
+        }
+        self.client.write_all(&response).unwrap_or_default();
+    }
+
+    fn forward(&self, server: SocketAddr) -> io::Result<Vec<u8>> {
+        let mut server = TcpStream::connect(server)?;
+        let mut response = Vec::new();
         // With one request per connection, the response needs no parsing.
         server.write_all(&[self.head.trim_end().as_bytes(), b"\r\nconnection: close\r\n\r\n", &self.body].concat())?;
         server.read_to_end(&mut response)?;
-        // The command may have abandoned the request.
-        self.client.write_all(&response).unwrap_or_default();
-        Ok(())
+        Ok(response)
     }
 }

@@ -159,13 +159,13 @@ impl<'a> BaseCursor<'a> {
     async fn is_usable(&mut self, file: &FileRef, bytes: u64) -> Result<bool> {
         let Self { inventory, scrub, .. } = *self;
         let check = async {
-            inventory.require(file)?;
+            inventory.require(file).await?;
             let partition = inventory.directory.partition;
             let is_due =
                 scrub.share_of.is_none_or(|id| scrub.parent.is_some_and(|parent| id.scrubs(parent, partition, file)));
             if is_due || inventory.is_suspect(file) {
                 let _memory = scrub.memory.reserve(bytes.saturating_add(file.size.into())).await;
-                inventory.directory.read(file).await?;
+                inventory.confirm_read(file, inventory.directory.read(file).await).await?;
             }
             Ok(())
         };
@@ -179,14 +179,15 @@ mod tests {
 
     use super::*;
     use crate::create::writer::{RunWriter, Uploader};
-    use crate::repository::{Location, Repository};
+    use crate::repository::Repository;
     use crate::segment::EntryData;
+    use crate::storage::Location;
 
     /// Each backup adds three items that never change, and replaces one item of the first backup.
     #[tokio::test]
     async fn long_history_keeps_every_item_once_in_a_bounded_number_of_runs() {
         let root = tempfile::tempdir().unwrap();
-        let repository = Repository::init(Location::Directory(root.path().into()), || Ok(None)).await.unwrap();
+        let repository = Repository::init(Location::Directory(root.path().into()), || Ok(None), |_| {}).await.unwrap();
         let directory = repository.partition(0, 0);
         let order = ScanOrder { hash_seed: 7, partitions: 1 };
         let mut segments = Vec::new();

@@ -10,8 +10,8 @@
 //! backup reads live data.
 //!
 //! No file of a finished backup is changed or deleted, so an interruption cannot harm one. A backup that fails leaves
-//! its marker, which lets the next one resume it. If the repository refuses a write, however, it may be full, and the
-//! files of all interrupted backups are deleted instead.
+//! its marker, which lets the next one resume it. Only if the repository says that it has no space are the files of
+//! all interrupted backups deleted instead.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ use crate::manifest::{BackupManifest, BucketSummary, ItemCounts, MANIFEST_FORMAT
 use crate::memory::MemoryBudget;
 use crate::progress::Progress;
 use crate::prune::PrunePlan;
-use crate::repository::{BackupId, FileKind, FileRef, MarkerGuard, MarkerKind, Repository, manifest_path};
+use crate::repository::{BackupId, FileKind, FileRef, MarkerGuard, MarkerKind, Repository};
 use crate::restore::{Collection, DynamoDbName};
 use crate::segment::IndexEntry;
 use crate::verify::{VerifyDepth, verify, verify_manifests};
@@ -86,7 +86,7 @@ struct BackupJob<'a> {
 /// The result is no snapshot if none could be taken, and lacks the items that are unreadable. The manifest shows both.
 ///
 /// # Errors
-/// After an error, the next call reuses the files that were uploaded, unless the repository has refused a write.
+/// After an error, the next call reuses the files that were uploaded, unless the repository was full.
 pub async fn create(cluster: &Cluster<'_>, repository: &Repository, depth: VerifyDepth) -> Result<BackupManifest> {
     let mut markers = Vec::new();
     let attempt = async {
@@ -103,7 +103,7 @@ pub async fn create(cluster: &Cluster<'_>, repository: &Repository, depth: Verif
                 Ok(()) => {
                     let manifest = job.finish(depth).await?;
                     markers[markers.len() - 1].require_held().await?;
-                    return repository.write_json(manifest_path(manifest.id), &manifest).await.map(|()| manifest);
+                    return repository.commit(&manifest).await.map(|()| manifest);
                 }
                 Err(BackupError::SnapshotLost(error)) => {
                     snapshots_left -= 1;
@@ -119,20 +119,20 @@ pub async fn create(cluster: &Cluster<'_>, repository: &Repository, depth: Verif
         }
     };
     let result: Result<_> = Box::pin(attempt).await;
-    let may_be_full = result.as_ref().is_err_and(BackupError::is_failed_upload);
-    if result.is_ok() || may_be_full {
+    let is_full = result.as_ref().is_err_and(BackupError::is_repository_full);
+    if result.is_ok() || is_full {
         for marker in markers {
             marker.release().await;
         }
     }
-    if may_be_full {
+    if is_full {
         cluster.progress.warn(match Box::pin(PrunePlan::reclaim(repository)).await {
             Ok(stats) => format!(
-                "the repository may be full, so {} of unfinished backups were deleted; if the next backup does not \
+                "the repository is full, so {} of unfinished backups were deleted; if the next backup does not \
                  fit either, add space or keep fewer backups",
                 plural(stats.bytes, "byte")
             ),
-            Err(error) => format!("the repository may be full, and unfinished backups could not be deleted: {error}"),
+            Err(error) => format!("the repository is full, and unfinished backups could not be deleted: {error}"),
         });
     }
     result
@@ -145,7 +145,7 @@ async fn start<'a>(
     depth: VerifyDepth,
 ) -> Result<(BackupJob<'a>, MarkerGuard)> {
     let unfinished = async || {
-        let markers = repository.markers().await?.0.into_iter();
+        let markers = repository.markers().await?.authentic.into_iter();
         Ok::<_, BackupError>(markers.filter(|marker| marker.kind == MarkerKind::Backup))
     };
     loop {
@@ -234,7 +234,11 @@ impl<'a> BackupJob<'a> {
         let find = async |partition: usize| {
             let directory = self.repository.partition(source, partition);
             let is_checkpoint = |file: &FileRef| file.kind == FileKind::Partition && resumes.contains(&file.backup);
-            let file = directory.list().await?.files().map(|(file, _)| file).rfind(is_checkpoint);
+            let mut file = None;
+            // One listing that lacks the checkpoint must not cost the uploaded files.
+            for _ in 0..2 {
+                file = file.max(directory.list().await?.files().map(|(file, _)| file).rfind(is_checkpoint));
+            }
             Ok::<_, BackupError>(file.map(|file| (partition, file)))
         };
         let partitions = stream::iter(self.cluster.partitions()).map(|partition| find(partition.as_index()));

@@ -4,9 +4,7 @@
 //! unencrypted repository can do the same.
 
 use std::hint::black_box;
-use std::sync::Arc;
 
-use object_store::memory::InMemory;
 use quorate_model::objects::ObjectSnapshot;
 use quorate_pki::files::FileAccess;
 use quorate_protocol::access::AccessPolicy;
@@ -14,11 +12,10 @@ use quorate_protocol::types::WallTime;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{
-    BackupId, CONFIG, FileKind, Location, MARKERS, PartitionDirectory, Repository, codec, manifest_path, to_json,
-};
+use super::{BackupId, CONFIG, FileKind, MARKERS, PartitionDirectory, Repository, codec, manifest_path, to_json};
 use crate::error::{Defects, Result};
 use crate::segment::{EntryData, Segment, append};
+use crate::storage::Storage;
 
 const NOW: WallTime = WallTime::from_millis(1_800_000_000_000);
 const BACKUP_ID: &str = "20270104T020304Z-07f3a9c2";
@@ -29,14 +26,8 @@ const BACKUP_ID: &str = "20270104T020304Z-07f3a9c2";
 /// Panics if decoded content changes when it is encoded and decoded again.
 pub async fn read_file(input: &[u8]) -> Result<()> {
     let Some((kind, content)) = input.split_first() else { return Ok(()) };
-    let location = Location::S3 { bucket: String::new(), prefix: "".into() };
-    let repository = Repository {
-        location,
-        store: Arc::new(InMemory::new()),
-        key: None,
-        binding: None,
-        access: FileAccess::Private,
-    };
+    let repository =
+        Repository { storage: Storage::in_memory(), key: None, binding: None, access: FileAccess::Private };
     let directory = repository.partition(0, 0);
     let id = BACKUP_ID.parse().expect("the ID is valid");
     match kind {
@@ -47,7 +38,7 @@ pub async fn read_file(input: &[u8]) -> Result<()> {
         b'm' => read_manifest(&repository, id, content).await?,
         b's' => {
             repository.write(format!("{MARKERS}/{id}"), None, content.to_vec()).await?;
-            for marker in repository.markers().await?.0 {
+            for marker in repository.markers().await?.authentic {
                 black_box((marker.state(NOW, Some(NOW)), marker.content.backups().count()));
                 assert_json_is_stable(&marker.content);
             }

@@ -62,7 +62,9 @@ impl BackupId {
         (1..=after_parent(self.suffix.into())).contains(&after_parent(xxh3_64(position.as_flattened())))
     }
 
-    pub(crate) const fn time(self) -> WallTime {
+    /// Returns the start of the backup, rounded down to a second.
+    #[must_use]
+    pub const fn time(self) -> WallTime {
         WallTime::from_millis(self.seconds.saturating_mul(1000))
     }
 }

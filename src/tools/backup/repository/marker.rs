@@ -10,26 +10,27 @@
 //! A reader may be unable to write to the repository. In a directory, it then holds a shared lock on `config.json`,
 //! under which no backup is removed. S3 has no equivalent, so there the reader warns that it is unprotected.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::time::Duration;
 
-use object_store::ObjectStoreExt as _;
 use quorate_client::wall_clock_now;
 use quorate_protocol::types::WallTime;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
-use super::{BackupId, CONFIG, Location, MARKERS, Repository, blocking};
-use crate::error::{BackupError, Defect, Result};
+use super::{BackupId, CONFIG, MARKERS, Repository, blocking};
+use crate::error::{BackupError, Defect, FileDefect, Result};
 use crate::progress::Progress;
+use crate::storage::Location;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_mins(5);
 /// The time without a renewal after which a command counts as ended.
 const RUNNING_LIFETIME: Duration = Duration::from_hours(3);
 /// The time for which an interrupted backup or restore can count on being resumable.
 const RESUMABLE_LIFETIME: Duration = Duration::from_hours(7 * 24);
-/// The time for which a reader tries to upload its marker. A full S3 server fails with an error that is retried.
+/// The time for which a reader tries to upload its marker. A degraded S3 server can serve reads and fail all writes.
 const READER_UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kind of command that owns a marker.
@@ -136,41 +137,73 @@ impl StoredMarker {
     }
 }
 
+/// The files that have the name of a marker.
+#[derive(Debug, Default)]
+pub(crate) struct MarkerFiles {
+    pub(crate) authentic: Vec<StoredMarker>,
+    /// The paths of those that are not markers of this repository.
+    pub(crate) invalid: Vec<String>,
+    /// The paths of those that are listed, but cannot be read.
+    unreadable: Vec<String>,
+}
+
+impl MarkerFiles {
+    /// Fails unless it is known what all markers protect.
+    pub(crate) fn require_readable(self) -> Result<Self> {
+        let Some(path) = self.unreadable.first() else { return Ok(self) };
+        Err(BackupError::Refused(format!(
+            "cannot tell which files a running command needs: {path} {}; try again, or delete that file if no command \
+             is running",
+            Defect::Unreadable
+        )))
+    }
+}
+
 impl Repository {
-    /// Returns the authentic markers, and the paths of the files that only have the name of one.
-    pub(crate) async fn markers(&self) -> Result<(Vec<StoredMarker>, Vec<String>)> {
-        let mut listed = Vec::new();
-        self.list(MARKERS, |name, file| {
-            for kind in MarkerKind::ALL {
-                let id = name.strip_suffix(kind.suffix()).and_then(|id| id.parse::<BackupId>().ok());
-                listed.extend(id.map(|id| (id, kind, modified(file))));
-            }
-        })
-        .await?;
-        let mut markers = Vec::new();
-        let mut unusable = Vec::new();
-        for (id, kind, modified) in listed {
+    /// Reads all markers.
+    pub(crate) async fn markers(&self) -> Result<MarkerFiles> {
+        let mut files = MarkerFiles::default();
+        let mut not_found = Vec::new();
+        for (name, file) in self.storage.list(MARKERS).await? {
+            let parse = |kind: MarkerKind| Some((kind, name.strip_suffix(kind.suffix())?.parse().ok()?));
+            let Some((kind, id)) = MarkerKind::ALL.into_iter().find_map(parse) else { continue };
             match self.read_json(kind.path(id)).await {
-                Err(BackupError::File(file)) if file.defect == Defect::Missing => {}
-                Err(BackupError::File(file)) => unusable.push(file.path),
-                content => markers.push(StoredMarker { id, kind, content: content?, modified }),
+                Err(BackupError::File(file)) if matches!(file.defect, Defect::Missing | Defect::Unreadable) => {
+                    not_found.push(name);
+                }
+                Err(BackupError::File(file)) => files.invalid.push(file.path),
+                content => {
+                    files.authentic.push(StoredMarker { id, kind, content: content?, modified: modified(&file) });
+                }
             }
         }
-        Ok((markers, unusable))
+        if !not_found.is_empty() {
+            let listed = self.storage.list(MARKERS).await?;
+            not_found.retain(|name| listed.contains_key(name));
+            files.unreadable = not_found.iter().map(|name| format!("{MARKERS}/{name}")).collect();
+        }
+        Ok(files)
+    }
+
+    /// Returns the backups that running or interrupted restores read.
+    pub async fn restored_backups(&self) -> Result<BTreeSet<BackupId>> {
+        let markers = self.markers().await?.authentic;
+        let restores = markers.iter().filter(|marker| marker.kind == MarkerKind::Restore);
+        Ok(restores.flat_map(|marker| marker.content.backups()).collect())
     }
 
     /// Returns the time by the clock of the storage. It writes an empty file, for which even a full disk has room.
     pub(crate) async fn storage_time(&self) -> Result<WallTime> {
         let path = format!("{MARKERS}/{}.clock", BackupId::generate(wall_clock_now(), None));
         self.upload(&path, Vec::new()).await?;
-        let file = self.store.head(&path.as_str().into()).await;
+        let file = self.storage.metadata(&path).await;
         self.delete(&path).await?;
-        Ok(modified(&file.map_err(self.failure("read", &path))?))
+        Ok(modified(&file?.ok_or(FileDefect { path, defect: Defect::Missing })?))
     }
 
     /// Keeps readers without a marker from starting until the result is dropped. Fails if one is running.
     pub(crate) async fn exclude_unmarked_readers(&self) -> Result<Option<File>> {
-        let Location::Directory(root) = &self.location else { return Ok(None) };
+        let Location::Directory(root) = self.location() else { return Ok(None) };
         let path = root.join(CONFIG);
         blocking(move || {
             // NFS grants an exclusive lock only on a file that is open for writing.
@@ -232,7 +265,7 @@ impl MarkerGuard {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out writing {}", this.path),
         };
-        if let Location::Directory(root) = &repository.location {
+        if let Location::Directory(root) = repository.location() {
             let path = root.join(CONFIG);
             this.lock = blocking(move || File::open(path).ok().filter(|file| file.lock_shared().is_ok())).await;
         }
@@ -259,7 +292,7 @@ impl MarkerGuard {
 
     /// Checks that the marker has existed without interruption.
     pub(crate) async fn require_held(&self) -> Result<()> {
-        match self.repository.download(&self.path).await {
+        match self.repository.decode(self.path.clone()).await {
             Err(BackupError::File(file)) => Err(BackupError::Refused(format!(
                 "{file}, so files of this backup may have been pruned; it was not committed; run the command again"
             ))),
@@ -281,7 +314,7 @@ async fn renew(repository: Repository, kind: MarkerKind, path: String, marker: M
     loop {
         tokio::time::sleep(RENEWAL_INTERVAL).await;
         // A backup whose marker has expired may have lost files, and `require_held` must notice that.
-        if kind != MarkerKind::Backup || repository.download(&path).await.is_ok() {
+        if kind != MarkerKind::Backup || repository.decode(path.clone()).await.is_ok() {
             // Many renewals can fail before the marker expires.
             drop(repository.write_marker(&path, &marker).await);
         }

@@ -13,35 +13,35 @@
 //!
 //! Names only say which files to try. A backup or a marker counts once its content has been authenticated and is bound
 //! to this repository. Other files are reached only through those, by names with a random part.
+//!
+//! No file counts as corrupt or absent on a single answer: see [`Storage`]. A file that is still listed after it was not
+//! found is unusable, and not deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
-use object_store::{ObjectStore, ObjectStoreExt as _};
 use quorate_pki::files::{self, FileAccess};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, Defect, Defects, FileDefect, Result};
 use crate::manifest::{BackupManifest, MANIFEST_FORMAT};
+use crate::storage::{FileContent, Location, Storage, StorageError, WarningSink};
 
 mod codec;
 pub mod fuzzing;
 mod id;
-mod location;
 mod marker;
 mod partition;
 #[cfg(test)]
 mod tests;
 
 pub use codec::BackupKey;
+pub(crate) use codec::random_bytes;
 use codec::{DecodedFile, FILE_BYTES_MAX, RepositoryId};
 pub use id::BackupId;
-pub use location::{Location, RETRIES_AFTER_OPEN, RETRIES_ON_OPEN, http_options};
 pub use marker::MarkerGuard;
 pub(crate) use marker::{MarkerKind, OwnerState, StoredMarker};
 pub(crate) use partition::{FileKind, FileRef, FileState, Inventory, PartitionDirectory};
@@ -87,8 +87,7 @@ struct Binding {
 /// An open repository.
 #[derive(Debug, Clone)]
 pub struct Repository {
-    location: Location,
-    store: Arc<dyn ObjectStore>,
+    storage: Storage,
     key: Option<BackupKey>,
     binding: Option<Binding>,
     /// The readers of new files in a directory, who are those of `config.json`.
@@ -97,18 +96,21 @@ pub struct Repository {
 
 impl Repository {
     /// Creates a repository in an empty location. `key` is called once the location is known to be usable.
-    pub async fn init(location: Location, key: impl FnOnce() -> Result<Option<BackupKey>>) -> Result<Self> {
+    pub async fn init(
+        location: Location,
+        key: impl FnOnce() -> Result<Option<BackupKey>>,
+        warn: WarningSink,
+    ) -> Result<Self> {
         if let Location::Directory(path) = &location {
             let created = files::create_directories(path, FileAccess::Private);
-            created.map_err(|error| storage_error(&location, "create", "", error))?;
+            created.map_err(|error| StorageError::new(&location, "create", "", &error))?;
         }
-        let mut this = Self::connect(location, None, RETRIES_ON_OPEN)?;
-        let found = this.store.list_with_delimiter(None).await.map_err(this.failure("list", ""))?;
-        let mut names = found.objects.iter().map(|file| &file.location).chain(&found.common_prefixes);
-        if let Some(name) = names.find(|name| name.as_ref() != "lost+found") {
+        let mut this = Self::connect(location, None, warn)?;
+        let found = this.storage.entries("").await?;
+        if let Some(name) = found.files.iter().chain(&found.directories).find(|name| *name != "lost+found") {
             return Err(BackupError::Refused(format!(
                 "{} is not empty ({name} already exists); nothing was changed; choose an empty directory or prefix",
-                this.location
+                this.location()
             )));
         }
         this.key = key()?;
@@ -120,10 +122,14 @@ impl Repository {
     ///
     /// # Errors
     /// Changes nothing if the file is intact, or unless `key` reads all manifests and they are from one repository.
-    pub async fn recover(location: Location, key: Option<BackupKey>) -> Result<BTreeMap<BackupId, String>> {
-        let this = Self::connect(location, key, RETRIES_ON_OPEN)?;
+    pub async fn recover(
+        location: Location,
+        key: Option<BackupKey>,
+        warn: WarningSink,
+    ) -> Result<BTreeMap<BackupId, String>> {
+        let this = Self::connect(location, key, warn)?;
         let refuse = |reason: &str| {
-            Err(BackupError::Refused(format!("cannot recover {}, and nothing was changed: {reason}", this.location)))
+            Err(BackupError::Refused(format!("cannot recover {}, and nothing was changed: {reason}", this.location())))
         };
         match this.read_config().await {
             Ok(config) if config.key_check.is_some() && !this.is_encrypted() => {
@@ -183,38 +189,44 @@ impl Repository {
         let seal = |key| STANDARD.encode(codec::encode(Some(key), Some(binding.id), CONFIG, content));
         let config = RepositoryConfig { format: FORMAT, key_check: self.key.as_ref().map(seal) };
         self.upload(CONFIG, to_json(&config)).await?;
+        self.read_config().await?;
         Ok(Self { binding: self.is_encrypted().then_some(binding), ..self })
     }
 
     async fn read_config(&self) -> Result<RepositoryConfig> {
-        let json: serde_json::Value = serde_json::from_slice(&self.download(CONFIG).await?).unwrap_or_default();
+        let parse = |file: Bytes| std::future::ready(serde_json::from_slice::<serde_json::Value>(&file).ok());
+        let json = self.read_checked(CONFIG, parse).await?;
         if let Some(found) = json["format"].as_u64().filter(|found| *found != FORMAT) {
-            return Err(BackupError::UnsupportedFormat { path: format!("{}/{CONFIG}", self.location), found });
+            return Err(BackupError::UnsupportedFormat { path: format!("{}/{CONFIG}", self.location()), found });
         }
         RepositoryConfig::deserialize(json).map_err(|_| corrupt(CONFIG.to_owned()))
     }
 
-    /// Opens a repository, and checks its format and the key.
-    pub async fn open(location: Location, key: Option<BackupKey>) -> Result<Self> {
+    /// Opens a repository, and checks its format and the key. `warn` reports an outage of the server while it lasts.
+    pub async fn open(location: Location, key: Option<BackupKey>, warn: WarningSink) -> Result<Self> {
         if matches!(&location, Location::Directory(path) if path.try_exists().is_ok_and(|exists| !exists)) {
             return Err(unusable_config(&location, Defect::Missing));
         }
-        let this = Self::connect(location, key, RETRIES_ON_OPEN)?;
-        let config = match this.read_config().await {
-            Err(BackupError::File(file)) => return Err(unusable_config(&this.location, file.defect)),
-            other => other?,
+        let this = Self::connect(location, key, warn)?;
+        let read_binding = async || match this.read_config().await {
+            Err(BackupError::File(file)) => Err(unusable_config(this.location(), file.defect)),
+            config => this.check_key(config?.key_check.as_deref()),
         };
-        let binding = this.check_key(config.key_check.as_deref())?;
-        Ok(Self { binding, ..Self::connect(this.location, this.key, RETRIES_AFTER_OPEN)? })
+        // The file has no checksum, so a corrupt response can look like another key or format.
+        let binding = match read_binding().await {
+            Err(error) if !matches!(error, BackupError::Storage(_)) => read_binding().await?,
+            binding => binding?,
+        };
+        Ok(Self { binding, ..this })
     }
 
     /// Compares the key with the key check of `config.json`. Returns the binding of an encrypted repository.
     fn check_key(&self, key_check: Option<&str>) -> Result<Option<Binding>> {
-        let path = format!("{}/{CONFIG}", self.location);
+        let path = format!("{}/{CONFIG}", self.location());
         match (&self.key, key_check) {
             (None, None) => Ok(None),
             (Some(key), Some(check)) => {
-                let corrupt = || unusable_config(&self.location, Defect::Corrupt);
+                let corrupt = || unusable_config(self.location(), Defect::Corrupt);
                 let mut check = STANDARD.decode(check).map_err(|_| corrupt())?;
                 let nonce = *check.last_chunk().ok_or_else(corrupt)?;
                 let file = codec::decode(Some(key), CONFIG, &mut check).ok_or(BackupError::WrongKey { path })?;
@@ -222,7 +234,7 @@ impl Repository {
                 let id = file.repository.unwrap_or(RepositoryId(nonce));
                 Ok(Some(Binding { id, accepts_unbound: file.content != BOUND_ONLY }))
             }
-            (None, Some(_)) => Err(BackupError::Refused(format!("{} is encrypted; pass --key-file", self.location))),
+            (None, Some(_)) => Err(BackupError::Refused(format!("{} is encrypted; pass --key-file", self.location()))),
             // Otherwise, write access to the repository would be enough to turn encryption off.
             (Some(_), None) => Err(BackupError::Refused(format!(
                 "a key was given, but {path} says that the repository is not encrypted; if that is as intended, omit \
@@ -231,20 +243,19 @@ impl Repository {
         }
     }
 
-    fn connect(location: Location, key: Option<BackupKey>, retries: usize) -> Result<Self> {
-        let store = location.connect(retries).map_err(|error| storage_error(&location, "open", "", error))?;
+    fn connect(location: Location, key: Option<BackupKey>, warn: WarningSink) -> Result<Self> {
         let config = match &location {
             Location::Directory(root) => root.join(CONFIG).symlink_metadata().ok(),
             Location::S3 { .. } => None,
         };
         let access = config.as_ref().map_or(FileAccess::Private, FileAccess::of);
-        Ok(Self { location, store: store.into(), key, binding: None, access })
+        Ok(Self { storage: Storage::connect(location, warn)?, key, binding: None, access })
     }
 
     /// Returns the place where the repository is stored.
     #[must_use]
     pub const fn location(&self) -> &Location {
-        &self.location
+        self.storage.location()
     }
 
     pub(crate) const fn is_encrypted(&self) -> bool {
@@ -253,10 +264,8 @@ impl Repository {
 
     /// Lists the IDs that the files in `backups/` claim, oldest first. They are not authenticated.
     pub(crate) async fn manifest_names(&self) -> Result<Vec<BackupId>> {
-        let mut ids = Vec::new();
-        self.list(MANIFESTS, |name, _| ids.extend(name.parse::<BackupId>())).await?;
-        ids.sort_unstable();
-        Ok(ids)
+        let names = self.storage.list(MANIFESTS).await?.into_keys();
+        Ok(names.filter_map(|name| name.parse().ok()).collect::<BTreeSet<_>>().into_iter().collect())
     }
 
     /// Reads the manifests of all backups, oldest first. Unusable ones are added to `defects` instead.
@@ -286,20 +295,32 @@ impl Repository {
         defects.absorb(id, self.read_json(manifest_path(id)).await)
     }
 
-    /// Reads the manifests of a listing, and leaves out those that have been pruned since.
+    /// Reads the manifests of a listing. It leaves out those that have been pruned since, and so are no longer listed.
     pub(crate) async fn listed_manifests(
         &self,
         ids: &[BackupId],
         defects: &mut Defects,
     ) -> Result<Vec<BackupManifest>> {
         let mut manifests = Vec::new();
+        let mut not_found = BTreeSet::new();
         for id in ids {
             match self.read_json(manifest_path(*id)).await {
-                Err(BackupError::File(file)) if file.defect == Defect::Missing => {}
+                Err(BackupError::File(file)) if file.defect == Defect::Missing => drop(not_found.insert(*id)),
                 result => manifests.extend(defects.absorb::<BackupManifest>(*id, result)?),
             }
         }
+        if !not_found.is_empty() {
+            for id in self.manifest_names().await?.into_iter().filter(|id| not_found.contains(id)) {
+                defects.insert(id, FileDefect { path: manifest_path(id), defect: Defect::Unreadable });
+            }
+        }
         Ok(manifests)
+    }
+
+    /// Commits a backup, and checks that the repository has kept its manifest.
+    pub(crate) async fn commit(&self, manifest: &BackupManifest) -> Result<()> {
+        self.write_json(manifest_path(manifest.id), manifest).await?;
+        self.decode(manifest_path(manifest.id)).await.map(drop)
     }
 
     async fn read_json<T: DeserializeOwned>(&self, path: String) -> Result<T> {
@@ -318,41 +339,44 @@ impl Repository {
         serde_json::from_slice(&file.content).map_err(|_| corrupt(path))
     }
 
-    pub(crate) async fn write_json(&self, path: String, value: &impl Serialize) -> Result<()> {
+    async fn write_json(&self, path: String, value: &impl Serialize) -> Result<()> {
         self.write(path, self.binding.map(|binding| binding.id), to_json(value)).await.map(drop)
     }
 
     /// Deletes a file if it exists.
     pub(crate) async fn delete(&self, path: &str) -> Result<()> {
-        match self.store.delete(&path.into()).await {
-            Err(object_store::Error::NotFound { .. }) => Ok(()),
-            other => other.map_err(self.failure("delete", path)),
-        }
-    }
-
-    /// Calls `visit` for each file below `directory`, with its relative path.
-    async fn list(&self, directory: &str, mut visit: impl FnMut(&str, &object_store::ObjectMeta)) -> Result<()> {
-        let mut files = self.store.list(Some(&directory.into()));
-        let prefix = format!("{directory}/");
-        while let Some(file) = files.try_next().await.map_err(self.failure("list", directory))? {
-            if let Some(name) = file.location.as_ref().strip_prefix(&prefix) {
-                visit(name, &file);
-            }
-        }
-        Ok(())
-    }
-
-    async fn subdirectories(&self, directory: &str) -> Result<Vec<String>> {
-        let found = self.store.list_with_delimiter(Some(&directory.into())).await;
-        let found = found.map_err(self.failure("list", directory))?.common_prefixes;
-        Ok(found.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
+        Ok(self.storage.delete(path).await?)
     }
 
     /// Downloads, authenticates and decompresses a file.
     async fn decode(&self, path: String) -> Result<DecodedFile> {
-        let mut file = Vec::from(self.download(&path).await?);
-        let key = self.key.clone();
-        blocking(move || codec::decode(key.as_ref(), &path, &mut file).ok_or_else(|| corrupt(path))).await
+        let decode = |file: Bytes| {
+            let key = self.key.clone();
+            let path = path.clone();
+            blocking(move || codec::decode(key.as_ref(), &path, &mut Vec::from(file)))
+        };
+        self.read_checked(&path, decode).await
+    }
+
+    /// Downloads and decodes a file. It is corrupt only if `decode` rejects two downloads.
+    async fn read_checked<T, F: Future<Output = Option<T>>>(
+        &self,
+        path: &str,
+        decode: impl Fn(Bytes) -> F,
+    ) -> Result<T> {
+        for _ in 0..2 {
+            let decoded = match self.download(path).await? {
+                FileContent::Missing => {
+                    return Err(FileDefect { path: path.to_owned(), defect: Defect::Missing }.into());
+                }
+                FileContent::TooLarge => None,
+                FileContent::Bytes(file) => decode(file).await,
+            };
+            if let Some(decoded) = decoded {
+                return Ok(decoded);
+            }
+        }
+        Err(corrupt(path.to_owned()))
     }
 
     /// Compresses, encrypts and uploads a file. Returns its size in the repository.
@@ -367,39 +391,27 @@ impl Repository {
         self.upload(&path, file).await.map(|()| size)
     }
 
-    async fn download(&self, path: &str) -> Result<Bytes> {
-        match self.store.get(&path.into()).await {
-            Err(object_store::Error::NotFound { .. }) => {
-                Err(FileDefect { path: path.to_owned(), defect: Defect::Missing }.into())
-            }
-            Ok(file) if file.meta.size > FILE_BYTES_MAX as u64 => Err(corrupt(path.to_owned())),
-            other => other.map_err(self.failure("read", path))?.bytes().await.map_err(self.failure("read", path)),
+    /// Downloads a file. A refusal is a defect of this file if the storage still serves `config.json`.
+    async fn download(&self, path: &str) -> Result<FileContent> {
+        let read = |path| self.storage.read(path, FILE_BYTES_MAX as u64);
+        let error = match read(path).await {
+            Err(error) if error.is_refusal() && path != CONFIG => error,
+            other => return Ok(other?),
+        };
+        if !matches!(read(CONFIG).await, Ok(FileContent::Bytes(_))) {
+            return Err(error.into());
         }
+        self.storage.warn(&error.to_string());
+        Err(FileDefect { path: path.to_owned(), defect: Defect::Unreadable }.into())
     }
 
     async fn upload(&self, path: &str, file: Vec<u8>) -> Result<()> {
-        self.location.put(&*self.store, &path.into(), file, self.access).await.map_err(self.failure("write", path))
-    }
-
-    fn failure(&self, action: &'static str, path: &str) -> impl FnOnce(object_store::Error) -> BackupError {
-        move |error| match self.location.remedy(&error) {
-            Some(remedy) => storage_error(&self.location, action, path, format!("{error}; {remedy}")),
-            None => storage_error(&self.location, action, path, error),
-        }
+        Ok(self.storage.write(path, file, self.access).await?)
     }
 }
 
 pub(crate) fn manifest_path(id: BackupId) -> String {
     format!("{MANIFESTS}/{id}")
-}
-
-fn storage_error(
-    location: &Location,
-    action: &'static str,
-    path: &str,
-    source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
-) -> BackupError {
-    BackupError::Storage { action, path: format!("{location}/{path}"), source: source.into() }
 }
 
 fn unusable_config(location: &Location, defect: Defect) -> BackupError {
@@ -417,6 +429,6 @@ fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("all maps in a repository have string keys")
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

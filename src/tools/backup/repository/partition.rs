@@ -3,7 +3,7 @@
 //! No file refers to one in another directory. Every operation therefore lists and checks one partition at a time, and
 //! never needs a list of the whole repository in memory.
 //!
-//! A command that finds a corrupt file flags it as *suspect*, with an empty file `NAME.suspect`. Later commands read a
+//! A command that finds a corrupt or unreadable file flags it as *suspect*, with an empty file `NAME.suspect`. Later commands read a
 //! suspect file before they rely on it. The flag decides nothing else, so it needs no authentication, and a file that
 //! was replaced from a copy is usable again.
 
@@ -14,10 +14,12 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::sync::OnceCell;
 
-use super::{BackupId, DATA, Location, Repository, corrupt, storage_error};
+use super::{BackupId, DATA, Repository, corrupt};
 use crate::error::{BackupError, Defect, FileDefect, Result};
 use crate::segment::PartitionManifest;
+use crate::storage::{Location, StorageError};
 
 const SUSPECT_SUFFIX: &str = ".suspect";
 
@@ -80,6 +82,7 @@ pub(crate) enum FileState {
     Referenced,
     Intact,
     Corrupt,
+    Unreadable,
 }
 
 /// An entry of an [`Inventory`]. It takes 12 bytes, because a partition with a large bucket has millions of files.
@@ -91,25 +94,45 @@ struct ListedFile {
     state: Cell<FileState>,
 }
 
+/// The files of each backup, sorted by number and kind.
+type ListedFiles = BTreeMap<BackupId, Vec<ListedFile>>;
+
 /// A listing of a partition's directory.
 #[derive(Debug)]
 pub(crate) struct Inventory<'a> {
     pub(crate) directory: &'a PartitionDirectory<'a>,
-    /// The files of each backup, sorted by number and kind.
-    files: BTreeMap<BackupId, Vec<ListedFile>>,
+    files: ListedFiles,
     /// The files that are flagged as suspect, with a size of 0.
     suspects: BTreeSet<FileRef>,
+    /// Another listing, which is made once the first lacks a file.
+    second: OnceCell<(ListedFiles, BTreeSet<FileRef>)>,
 }
 
 impl Inventory<'_> {
     pub(crate) fn is_suspect(&self, file: &FileRef) -> bool {
-        self.suspects.contains(&FileRef { size: 0, ..*file })
+        let flag = FileRef { size: 0, ..*file };
+        self.suspects.contains(&flag) || self.second.get().is_some_and(|(_, suspects)| suspects.contains(&flag))
     }
 
-    /// Marks a file as needed and returns its state. Fails if the file is missing or has another size.
-    pub(crate) fn require(&self, file: &FileRef) -> Result<&Cell<FileState>> {
+    /// Passes on the result of reading a listed file. If the file was not found after all, it is flagged.
+    pub(crate) async fn confirm_read<T>(&self, file: &FileRef, result: Result<T>) -> Result<T> {
+        let Err(BackupError::File(FileDefect { path, defect: Defect::Missing })) = result else { return result };
+        self.directory.flag(file).await;
+        Err(FileDefect { path, defect: Defect::Unreadable }.into())
+    }
+
+    /// Marks a file as needed and returns its state. Fails if two listings lack the file or show another size.
+    pub(crate) async fn require(&self, file: &FileRef) -> Result<&Cell<FileState>> {
+        if let Ok(state) = self.mark(&self.files, file) {
+            return Ok(state);
+        }
+        let list = || async { self.directory.list().await.map(|second| (second.files, second.suspects)) };
+        self.mark(&Box::pin(self.second.get_or_try_init(list)).await?.0, file)
+    }
+
+    fn mark<'a>(&self, listing: &'a ListedFiles, file: &FileRef) -> Result<&'a Cell<FileState>> {
         let unusable = |defect| Err(FileDefect { path: self.directory.path(file), defect }.into());
-        let files = self.files.get(&file.backup).map_or(&[][..], Vec::as_slice);
+        let files = listing.get(&file.backup).map_or(&[][..], Vec::as_slice);
         let found = files.binary_search_by_key(&(file.number, file.kind), |listed| (listed.number, listed.kind));
         let Some(listed) = found.ok().and_then(|at| files.get(at)) else { return unusable(Defect::Missing) };
         if listed.state.get() == FileState::Unreferenced {
@@ -148,9 +171,9 @@ impl Repository {
     /// Lists the directories of all partitions, including those that no backup uses any more.
     pub(crate) async fn partitions(&self) -> Result<Vec<PartitionDirectory<'_>>> {
         let mut all = Vec::new();
-        for name in self.subdirectories(DATA).await? {
+        for name in self.storage.entries(DATA).await?.directories {
             let Ok(source) = u64::from_str_radix(&name, 16) else { continue };
-            let partitions = self.subdirectories(&format!("{DATA}/{name}")).await?;
+            let partitions = self.storage.entries(&format!("{DATA}/{name}")).await?.directories;
             all.extend(partitions.iter().filter_map(|name| Some(self.partition(source, name.parse().ok()?))));
         }
         Ok(all)
@@ -181,21 +204,25 @@ impl PartitionDirectory<'_> {
                 files.entry(backup).or_default().push(ListedFile { number, kind, size, state });
             }
         };
-        self.repository.list(&self.prefix(), add).await?;
+        self.repository.storage.list_once(&self.prefix(), add).await?;
         for files in files.values_mut() {
             files.sort_unstable_by_key(|file| (file.number, file.kind));
         }
-        Ok(Inventory { directory: self, files, suspects })
+        Ok(Inventory { directory: self, files, suspects, second: OnceCell::new() })
     }
 
-    /// Reads a file, and flags it if it is corrupt.
+    /// Reads a file, and flags it if it is corrupt or unreadable.
     pub(crate) async fn read(&self, file: &FileRef) -> Result<Bytes> {
         let result = self.repository.decode(self.path(file)).await;
-        if matches!(result, Err(BackupError::File(FileDefect { defect: Defect::Corrupt, .. }))) {
-            // If the repository is read-only, the file is found again by the scrub.
-            drop(self.repository.upload(&self.flag_path(file), Vec::new()).await);
+        if matches!(result, Err(BackupError::File(FileDefect { defect: Defect::Corrupt | Defect::Unreadable, .. }))) {
+            self.flag(file).await;
         }
         Ok(result?.content.into())
+    }
+
+    async fn flag(&self, file: &FileRef) {
+        // If the repository is read-only, the file is found again by the scrub.
+        drop(self.repository.upload(&self.flag_path(file), Vec::new()).await);
     }
 
     pub(crate) fn flag_path(&self, file: &FileRef) -> String {
@@ -220,7 +247,7 @@ impl PartitionDirectory<'_> {
     /// Lists the temporary files of uploads to a local directory, which a killed backup leaves behind. `object_store`
     /// names them `NAME#N` and hides them from its listings.
     pub(crate) fn partial_uploads(&self) -> Result<Vec<(BackupId, PathBuf)>> {
-        let Location::Directory(root) = &self.repository.location else { return Ok(Vec::new()) };
+        let Location::Directory(root) = self.repository.location() else { return Ok(Vec::new()) };
         let list = || -> io::Result<_> {
             let mut found = Vec::new();
             for entry in fs::read_dir(root.join(self.prefix()))? {
@@ -230,13 +257,13 @@ impl PartitionDirectory<'_> {
             }
             Ok(found)
         };
-        list().map_err(|error| storage_error(&self.repository.location, "list", &self.prefix(), error))
+        Ok(list().map_err(|error| StorageError::new(self.repository.location(), "list", &self.prefix(), &error))?)
     }
 
     pub(crate) fn delete_partial_upload(&self, path: &Path) -> Result<()> {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(storage_error(&self.repository.location, "clean", &self.prefix(), error))
+                Err(StorageError::new(self.repository.location(), "clean", &self.prefix(), &error).into())
             }
             _ => Ok(()),
         }

@@ -50,7 +50,8 @@ const FORMAT_2: &str = r#"{
 async fn create() -> (TempDir, Repository) {
     let directory = tempfile::tempdir().unwrap();
     let key = || BackupKey::create(&directory.path().join("key")).map(Some);
-    let repository = Repository::init(Location::Directory(directory.path().join("repository")), key).await.unwrap();
+    let repository =
+        Repository::init(Location::Directory(directory.path().join("repository")), key, |_| {}).await.unwrap();
     (directory, repository)
 }
 
@@ -61,7 +62,7 @@ async fn add_manifest(repository: &Repository, binding: Option<RepositoryId>, js
 
 /// Opens the repository again, and returns the backups that it accepts.
 async fn accepted_backups(repository: &Repository) -> Vec<BackupManifest> {
-    let reopened = Repository::open(repository.location.clone(), repository.key.clone()).await.unwrap();
+    let reopened = Repository::open(repository.location().clone(), repository.key.clone(), |_| {}).await.unwrap();
     reopened.backups(&mut Defects::default()).await.unwrap()
 }
 
@@ -101,7 +102,7 @@ async fn unbound_manifest_of_another_cluster_is_recovered_only_by_itself() {
     add_manifest(&repository, repository.binding.map(|binding| binding.id), FORMAT_2).await;
     let bound = accepted_backups(&repository).await[0].id;
     repository.delete(CONFIG).await.unwrap();
-    let recover = || Repository::recover(repository.location.clone(), repository.key.clone());
+    let recover = || Repository::recover(repository.location().clone(), repository.key.clone(), |_| {});
     assert!(recover().await.unwrap_err().to_string().contains("several repositories"));
 
     repository.delete(&manifest_path(bound)).await.unwrap();

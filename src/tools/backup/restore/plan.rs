@@ -189,7 +189,7 @@ impl<'a> RestorePlan<'a> {
         versioned: &RefCell<BTreeSet<Collection>>,
     ) -> Result<ItemCounts> {
         let mut counts = ItemCounts::default();
-        inventory.require(&segment.index)?;
+        inventory.require(&segment.index).await?;
         for entry in segment.read_index(inventory.directory).await? {
             let (_, entry) = entry?;
             entry.require_supported(self.manifest.id)?;
@@ -202,11 +202,13 @@ impl<'a> RestorePlan<'a> {
                         .borrow_mut()
                         .extend(self.destination(&entry).map(|(address, _)| Collection::of(&address)));
                 }
-                entry.blob_files().iter().try_for_each(|file| self.absorb(inventory.require(file)).map(drop))?;
+                for file in entry.blob_files() {
+                    self.absorb(inventory.require(file).await)?;
+                }
             }
         }
         if counts != ItemCounts::default() {
-            inventory.require(&segment.data)?;
+            inventory.require(&segment.data).await?;
         }
         Ok(counts)
     }

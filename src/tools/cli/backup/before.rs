@@ -5,14 +5,15 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use quorate_backup::{BackupId, Defects, Repository};
+use quorate_backup::{BackupId, BackupManifest, Defects, Repository};
 use quorate_protocol::types::WallTime;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::name::require_certain;
 use super::no_backup;
 use crate::exit_code::UsageError;
-use crate::output::{self, format_time};
+use crate::output::format_time;
 
 const NANOS_PER_MILLI: i128 = 1_000_000;
 
@@ -69,13 +70,8 @@ impl PastTime {
         }
         let mut defects = Defects::default();
         let mut backups = repository.backups(&mut defects).await?;
-        if !defects.is_empty() {
-            output::print_stderr(&format!(
-                "warning: --before ignores these files:\n{defects}one of them may be closer to {shown}"
-            ));
-        }
         backups.sort_by_key(|backup| (backup.recovery_point(), backup.id));
-        let oldest = format_time(backups.first().ok_or_else(|| no_backup(repository))?.recovery_point());
+        let oldest = backups.first().map(BackupManifest::recovery_point);
         backups.retain(|backup| backup.recovery_point() < time);
         let clusters: BTreeSet<_> = backups.iter().map(|backup| &backup.cluster).collect();
         ensure!(
@@ -84,6 +80,9 @@ impl PastTime {
             clusters.len()
         );
         let newest = backups.last().map(|backup| backup.id);
+        // The time in an ID is the start of its backup, which precedes the recovery point.
+        require_certain("--before", &defects, |id| Some(id) > newest && id.time() < time)?;
+        let oldest = format_time(oldest.ok_or_else(|| no_backup(repository))?);
         newest.with_context(|| format!("no backup is from before {shown}; the oldest recovery point is {oldest}"))
     }
 }

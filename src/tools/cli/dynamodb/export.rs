@@ -121,7 +121,7 @@ pub(super) async fn run(args: ExportArgs) -> anyhow::Result<CommandOutcome> {
     let export = Export { store: &store, directory: checkpoint.directory() + "/", files: checkpoint.files.clone() };
     let is_equal = compare(&table, &export).await.with_context(unfinished)?;
     write_manifests(&table, &export, &checkpoint).await.with_context(unfinished)?;
-    store.delete(&progress_path(&table)).await?;
+    store.storage.delete(&progress_path(&table)).await?;
 
     let items = plural(export.item_count(), "item");
     output::print(format!("exported {items} to {}\n", store.name(&checkpoint.directory())).as_bytes())?;
@@ -248,7 +248,7 @@ async fn write_data(table: &TableClient, store: &FileStore, checkpoint: &mut Che
             item_count,
             md5_checksum: output::base64(&md5),
             etag,
-            key: bucket_key(&store.location, &path),
+            key: bucket_key(store.storage.location(), &path),
         });
         checkpoint.save(table, store).await?;
     }
@@ -284,14 +284,15 @@ async fn write_manifests(table: &TableClient, export: &Export<'_>, checkpoint: &
     checkpoint.check_writer(table, store).await?;
     // A kill can leave a file unrecorded, and AWS imports all files of the directory.
     let recorded: BTreeSet<_> = files.iter().map(|file| &file.key).collect();
-    for path in store.list(&format!("{directory}data")).await? {
-        if !recorded.contains(&bucket_key(&store.location, path.as_ref())) {
-            store.delete(path.as_ref()).await?;
+    for name in store.storage.list(&format!("{directory}data")).await?.keys() {
+        let path = format!("{directory}data/{name}");
+        if !recorded.contains(&bucket_key(store.storage.location(), &path)) {
+            store.storage.delete(&path).await?;
         }
     }
     let list = files.iter().map(|file| json!(file).to_string() + "\n").collect();
     store.write_manifest(&format!("{directory}{FILE_LIST}"), list).await?;
-    let (bucket, prefix) = match &store.location {
+    let (bucket, prefix) = match store.storage.location() {
         Location::S3 { bucket, prefix } => (Some(bucket), (!prefix.is_root()).then(|| prefix.to_string())),
         Location::Directory(_) => (None, None),
     };
@@ -308,7 +309,7 @@ async fn write_manifests(table: &TableClient, export: &Export<'_>, checkpoint: &
         "s3Prefix": prefix,
         "s3SseAlgorithm": null,
         "s3SseKmsKeyId": null,
-        "manifestFilesS3Key": bucket_key(&store.location, &format!("{directory}{FILE_LIST}.json")),
+        "manifestFilesS3Key": bucket_key(store.storage.location(), &format!("{directory}{FILE_LIST}.json")),
         "billedSizeBytes": 0,
         "itemCount": export.item_count(),
         "outputFormat": "DYNAMODB_JSON",

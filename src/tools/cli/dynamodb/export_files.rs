@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::io::Write as _;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use bytes::buf::Writer;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use flate2::write::MultiGzDecoder;
@@ -18,14 +18,14 @@ use futures_util::stream::{self, LocalBoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _, future};
 use md5::{Digest as _, Md5};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _};
-use quorate_backup::{Location, RETRIES_AFTER_OPEN, RETRIES_ON_OPEN};
+use quorate_backup::{FileContent, Location, Storage};
 use quorate_dynamodb::key::{EncodedKey, KeySchema};
 use quorate_dynamodb::value::{Item, ItemParameter, decode_request};
 use quorate_pki::files::FileAccess;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
+use crate::backup::print_warning;
 use crate::output;
 use crate::progress_bar::ProgressReporter;
 
@@ -46,56 +46,39 @@ const BATCH_BYTES: usize = 512 << 10;
 
 /// A directory or a prefix in a bucket, whose errors name the file.
 pub(super) struct FileStore {
-    pub(super) location: Location,
-    store: Box<dyn ObjectStore>,
-    /// The directories in [`EXPORTS`].
-    exports: Vec<Path>,
+    pub(super) storage: Storage,
+    /// The paths of the directories in [`EXPORTS`].
+    exports: Vec<String>,
 }
 
 impl FileStore {
     pub(super) async fn open(location: Location) -> anyhow::Result<Self> {
-        let failure = || format!("cannot open {location}");
         let is_file = matches!(&location, Location::Directory(path) if path.is_file());
         ensure!(!is_file, "{location} is a file, but an export of DynamoDB is a directory with {SUMMARY}.json");
-        let connect = |retries| location.connect(retries).map_err(anyhow::Error::from_boxed).with_context(failure);
-        let listed = connect(RETRIES_ON_OPEN)?.list_with_delimiter(Some(&EXPORTS.into())).await;
-        let listed = listed.map_err(|error| match location.remedy(&error) {
-            Some(remedy) => anyhow!("{}: {error}; {remedy}", failure()),
-            None => anyhow!("{}: {error}", failure()),
-        })?;
-        Ok(Self { store: connect(RETRIES_AFTER_OPEN)?, exports: listed.common_prefixes, location })
+        let storage = Storage::connect(location, print_warning)?;
+        let exports = storage.entries(EXPORTS).await?.directories;
+        Ok(Self { storage, exports: exports.iter().map(|name| format!("{EXPORTS}/{name}")).collect() })
     }
 
     /// Returns the full name of a file, for messages.
     pub(super) fn name(&self, path: &str) -> String {
-        format!("{}/{path}", self.location)
+        format!("{}/{path}", self.storage.location())
     }
 
     /// Reads a manifest or a file of similar size. Returns `None` if it does not exist.
     pub(super) async fn read(&self, path: &str) -> anyhow::Result<Option<Bytes>> {
-        let failure = || format!("cannot read {}", self.name(path));
-        let file = match self.store.get(&Path::parse(path)?).await {
-            Err(object_store::Error::NotFound { .. }) => return Ok(None),
-            result => result.with_context(failure)?,
-        };
-        ensure!(file.meta.size <= MANIFEST_BYTES_MAX, "{}: it exceeds {} MiB", failure(), MANIFEST_BYTES_MAX >> 20);
-        file.bytes().await.map(Some).with_context(failure)
+        match self.storage.read(path, MANIFEST_BYTES_MAX).await? {
+            FileContent::Bytes(content) => Ok(Some(content)),
+            FileContent::Missing => Ok(None),
+            FileContent::TooLarge => {
+                bail!("cannot read {}: it exceeds {} MiB", self.name(path), MANIFEST_BYTES_MAX >> 20)
+            }
+        }
     }
 
     /// Replaces a file atomically and durably.
     pub(super) async fn write(&self, path: &str, content: Vec<u8>) -> anyhow::Result<()> {
-        let written = self.location.put(&*self.store, &Path::parse(path)?, content, FileAccess::Private).await;
-        written.with_context(|| format!("cannot write {}", self.name(path)))
-    }
-
-    /// Returns the paths of the files in a directory.
-    pub(super) async fn list(&self, directory: &str) -> anyhow::Result<Vec<Path>> {
-        let paths = self.store.list(Some(&Path::parse(directory)?)).map_ok(|file| file.location).try_collect().await;
-        paths.with_context(|| format!("cannot list {}", self.name(directory)))
-    }
-
-    pub(super) async fn delete(&self, path: &str) -> anyhow::Result<()> {
-        self.store.delete(&Path::parse(path)?).await.with_context(|| format!("cannot delete {}", self.name(path)))
+        Ok(self.storage.write(path, content, FileAccess::Private).await?)
     }
 
     /// Writes `STEM.md5`, and then `STEM.json`.
@@ -158,8 +141,8 @@ impl<'a> Export<'a> {
             [] => String::new(),
             [only] => format!("{only}/"),
             several => {
-                let names: Vec<_> = several.iter().map(|path| store.name(path.as_ref())).collect();
-                bail!("{} has several exports; name one of them:\n  {}", store.location, names.join("\n  "));
+                let names: Vec<_> = several.iter().map(|path| store.name(path)).collect();
+                bail!("{} has several exports; name one of them:\n  {}", store.storage.location(), names.join("\n  "));
             }
         };
         let summary_name = store.name(&format!("{directory}{SUMMARY}.json"));
@@ -279,12 +262,10 @@ impl<'a> DataReader<'a> {
         let store = export.store;
         let name = file.name().with_context(|| format!("invalid name of a data file: {}", file.key))?;
         let path = Path::parse(format!("{}data/{name}", export.directory))?;
-        let size = match store.store.head(&path).await {
-            Err(object_store::Error::NotFound { .. }) => {
-                bail!("{} is missing; copy all files of the export", store.name(path.as_ref()))
-            }
-            result => result.with_context(|| format!("cannot read {}", store.name(path.as_ref())))?.size,
-        };
+        let found = store.storage.metadata(path.as_ref()).await?;
+        let size = found
+            .with_context(|| format!("{} is missing; copy all files of the export", store.name(path.as_ref())))?
+            .size;
         Ok(Self {
             store,
             file,
@@ -343,7 +324,7 @@ impl<'a> DataReader<'a> {
             ensure!(searched <= LINE_BYTES_MAX, "the line exceeds {} MiB, which no item needs", LINE_BYTES_MAX >> 20);
             if self.input.is_empty() && self.offset < self.size {
                 let end = self.size.min(self.offset + READ_BYTES);
-                self.input = self.store.store.get_range(&self.path, self.offset..end).await?;
+                self.input = self.store.storage.read_range(self.path.as_ref(), self.offset..end).await?;
                 self.md5.update(&self.input);
                 self.offset = end;
             }

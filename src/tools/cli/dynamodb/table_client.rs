@@ -11,8 +11,9 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use clap::Args;
 use hyper::{Request, Uri};
+use object_store::ClientOptions;
 use object_store::aws::{AwsAuthorizer, AwsCredential};
-use object_store::client::{HttpClient, HttpConnector as _, ReqwestConnector};
+use object_store::client::HttpClient;
 use quorate_dynamodb::ErrorKind;
 use quorate_dynamodb::key::{KeyAttribute, KeySchema};
 use quorate_dynamodb::tables::TableName;
@@ -153,10 +154,9 @@ impl Endpoints {
                 })?
             }
         };
-        let options = quorate_backup::http_options().map_err(anyhow::Error::from_boxed)?;
+        let options = ClientOptions::new().with_allow_http(true).with_timeout(ATTEMPT_TIMEOUT);
         Ok(Self {
-            client: ReqwestConnector::default()
-                .connect(&options.with_allow_http(true).with_timeout(ATTEMPT_TIMEOUT))?,
+            client: quorate_backup::http_client(&options).map_err(anyhow::Error::from_boxed)?,
             urls: args.endpoint_url,
             credential: AwsCredential { key_id, secret_key, token: None },
             retry_for: args.retry_for,
