@@ -58,7 +58,7 @@ impl DevProcess {
     }
 
     /// Returns the address whose port is `offset` above the base port.
-    fn address(&self, offset: u16) -> SocketAddr {
+    pub(crate) fn address(&self, offset: u16) -> SocketAddr {
         SocketAddr::new(self.ports.control(0).ip(), self.ports.first() + offset)
     }
 }

@@ -24,6 +24,7 @@ mod backup_real_data;
 mod backup_repository;
 mod backup_restore;
 mod backup_schedule;
+mod backup_settings;
 mod backup_status;
 mod backup_unknown;
 mod backup_versions;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::release_data::{Dataset, assert_writable};
+use crate::release_data::{CURRENT_LEVEL, Dataset, assert_writable};
 use crate::support::backup::{Site, assert_same};
 use crate::support::cluster::{ClusterOptions, TestCluster, change_mode, path_string};
 use crate::support::command::shell;
@@ -38,7 +38,7 @@ fn aarch64_nodes_serve_all_apis_and_share_a_cluster_and_files_with_native_nodes(
     cluster.nodes[0].set_program(&emulated);
     let mut site = Site::launch(cluster, 2);
     let dataset = Dataset::write(&site);
-    dataset.assert_readable(&site);
+    dataset.assert_readable(&site, CURRENT_LEVEL);
     let contents = site.contents();
 
     for (node, program) in [PROGRAM, &emulated, &emulated].into_iter().enumerate() {
@@ -48,9 +48,9 @@ fn aarch64_nodes_serve_all_apis_and_share_a_cluster_and_files_with_native_nodes(
         site.cluster.wait_all_ready();
     }
     assert_same(&site.contents(), &contents);
-    dataset.assert_readable(&site);
+    dataset.assert_readable(&site, CURRENT_LEVEL);
     dataset.assert_original(&site);
-    assert_writable(&site);
+    assert_writable(&site, CURRENT_LEVEL);
     // Repair from another replica must not hide an unreadable file.
     for node in &site.cluster.nodes {
         assert_eq!(node.log().lines().find(|line| line.contains("ERROR")), None);

@@ -13,6 +13,8 @@ use crate::support::dynamodb::DynamoDbClient;
 use crate::support::s3::{S3Client, version_target};
 use crate::{wait_for, wait_for_slowly};
 
+/// The format level whose kinds of data [`Dataset::write`] stores.
+pub(crate) const CURRENT_LEVEL: u8 = 4;
 /// The configuration of the bucket `photos`. The lifecycle rule matches no object.
 const BUCKET_CONFIG: [(&str, &str); 3] = [
     (
@@ -73,15 +75,20 @@ impl Dataset {
         }))
     }
 
-    /// Checks the data that a backup includes, as far as [`Site::contents`] omits it or shows it only as bytes.
-    pub(crate) fn assert_readable(&self, site: &Site) {
-        assert_items(site);
-        assert_settings(site);
-        assert_objects(site);
-        assert_dynamodb_tables(&site.dynamodb());
-        // Release 0.4.0 had no versions.
-        for (target, content) in self.0["versions"].as_object().into_iter().flatten() {
-            assert_shows(site, target, &[content.as_str().expect("expected the content of a version")]);
+    /// Checks the data that a backup includes, as far as [`Site::contents`] omits it or shows it only as bytes. Each
+    /// format level has added some kinds.
+    pub(crate) fn assert_readable(&self, site: &Site, level: u8) {
+        assert_items(site, level);
+        assert_objects(site, level);
+        if level >= 2 {
+            assert_settings(site, level);
+            assert_dynamodb_tables(&site.dynamodb(), level);
+            self.assert_key_is_expired(site);
+        }
+        if level >= 4 {
+            for (target, content) in self.0["versions"].as_object().expect("expected versions") {
+                assert_shows(site, target, &[content.as_str().expect("expected the content of a version")]);
+            }
         }
 
         let shop = S3Client::new(site.s3.http.address, &self.0["shop_key"]);
@@ -91,15 +98,18 @@ impl Dataset {
         shop.get("/v1/kv/default/empty").expect(200);
         shop.get("/v1/kv/default/deleted").expect(404);
         shop.get("/v1/kv/sessions/forever").expect(403);
+    }
 
-        let expired = S3Client::new(site.s3.http.address, &self.0["expired_key"]);
+    fn assert_key_is_expired(&self, site: &Site) {
+        let key = self.0.get("level_2").unwrap_or(&self.0);
+        let expired = S3Client::new(site.s3.http.address, &key["expired_key"]);
         wait_for("the key is refused", || match expired.request("GET", "/", None, &[]) {
             response if response.status == 403 && response.to_string().contains("has expired") => Ok(()),
             response => Err(response.to_string()),
         });
     }
 
-    /// Checks what only the original cluster has: contexts, feed logs, and the DynamoDB table's TTL and stream.
+    /// Checks what only the original cluster has: contexts, feed logs, and the records of the DynamoDB table's stream.
     pub(crate) fn assert_original(&self, site: &Site) {
         let http = site.cluster.http(0);
         http.put("/v1/kv/default/cart", self.0["cart_context"].as_str(), b"merged").expect(200);
@@ -111,27 +121,31 @@ impl Dataset {
         assert_shows(site, &format!("watch --table watched --cursor {cursor} --exit-after 1"), &["\"logged\""]);
 
         let client = site.dynamodb();
-        let ttl = wait_for("the table is described", || call(&client, "DescribeTimeToLive", orders(json!({}))));
-        assert_eq!(ttl["TimeToLiveDescription"]["AttributeName"], "expires");
         // Earlier records may be trimmed meanwhile, which invalidates an iterator.
         wait_for_slowly("the stream has the record", || find_in_stream(&client, &order("a", "open", DISTANT_EXPIRY)));
         site.run("dynamodb verify Orders");
     }
 }
 
-/// Checks that the restore has turned off the DynamoDB table's TTL and stream.
-pub(crate) fn assert_ttl_and_stream_are_off(site: &Site) {
-    let describe = |operation| call(&site.dynamodb(), operation, orders(json!({}))).expect("the table exists");
-    assert_eq!(describe("DescribeTimeToLive")["TimeToLiveDescription"]["TimeToLiveStatus"], "DISABLED");
-    assert_eq!(describe("DescribeTable")["Table"].get("LatestStreamArn"), None);
+/// Updates data of each kind that a format level has.
+pub(crate) fn assert_writable(site: &Site, level: u8) {
+    assert_items_are_writable(site);
+    if level >= 2 {
+        assert_settings_apply_to_writes(site);
+    }
+    if level >= 3 {
+        site.run("put k later --table latest --sibling");
+        assert_eq!(site.run("get k --table latest").text(), "later");
+    }
 }
 
-/// Updates data of each kind, and checks that the settings and the storage quota apply to writes.
-pub(crate) fn assert_writable(site: &Site) {
+/// Checks that the index, the stream, the value limit and the storage quota apply to writes.
+fn assert_settings_apply_to_writes(site: &Site) {
     let client = site.dynamodb();
     let put = json!({ "Put": orders(json!({ "Item": order("a", "paid", DISTANT_EXPIRY) })) });
     call(&client, "TransactWriteItems", json!({ "TransactItems": [put] })).expect("the transaction failed");
     wait_for_open_orders(&client, &json!([]));
+    wait_for_slowly("the stream has the record", || find_in_stream(&client, &order("a", "paid", DISTANT_EXPIRY)));
 
     let http = site.cluster.http(0);
     http.put("/v1/kv/default/large", None, &vec![7; (1 << 20) + 1]).expect(200);
@@ -140,7 +154,9 @@ pub(crate) fn assert_writable(site: &Site) {
         response => Err(response.to_string()),
     });
     refusal.expect_error(413, "too_large", &["table:full"]);
+}
 
+fn assert_items_are_writable(site: &Site) {
     for (write, read, expected) in [
         ("add visits 1 --table names.cas", "get visits --table names.cas", &["43"][..]),
         ("put deleted again", "get deleted", &["again"]),
@@ -154,8 +170,6 @@ pub(crate) fn assert_writable(site: &Site) {
     site.run("lock released -- true");
     site.put_object("photos/large", b"replaced");
     assert_shows(site, "/photos/large", &["replaced"]);
-    site.run("put k later --table latest --sibling");
-    assert_eq!(site.run("get k --table latest").text(), "later");
 }
 
 /// Writes an object with two rows, a pending version and a delete marker. Returns the content of each version by its
@@ -198,16 +212,22 @@ fn write_items(site: &Site) {
     }
 }
 
-fn assert_items(site: &Site) {
+fn assert_items(site: &Site, level: u8) {
     assert_shows(site, "record get json", &["1.5", "null", "nested"]);
     assert_shows(site, "record get ann", &["new", "zip"]);
-    assert_eq!(site.run("scan --table pages~4 --from b --until d").text(), "b\t\tv\nc\t\tv\n");
-    let ledger = site.run("scan --table ledger~4.cas --from a").text();
-    assert_eq!(ledger.lines().filter_map(|line| line.split('\t').next()).collect::<Vec<_>>(), ["a", "b"]);
-    assert_eq!(site.run("table list --json").json()["tables"]["exact"]["quorum"], "strict");
-    for table in ["default", "exact"] {
+    let assert_touched = |table: &str| {
         let touched = site.run(&format!("get touched --table {table} --json")).json();
         assert!(touched["versions"][0].is_object() && touched["versions"][0]["expires_at"].is_null(), "{touched}");
+    };
+    if level >= 2 {
+        assert_eq!(site.run("scan --table pages~4 --from b --until d").text(), "b\t\tv\nc\t\tv\n");
+        assert_touched("default");
+    }
+    if level >= 3 {
+        let ledger = site.run("scan --table ledger~4.cas --from a").text();
+        assert_eq!(ledger.lines().filter_map(|line| line.split('\t').next()).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(site.run("table list --json").json()["tables"]["exact"]["quorum"], "strict");
+        assert_touched("exact");
     }
 }
 
@@ -230,12 +250,14 @@ fn write_settings(site: &Site) {
     as_leaked.run().expect_stderr(&["was revoked"]);
 }
 
-fn assert_settings(site: &Site) {
+fn assert_settings(site: &Site, level: u8) {
     assert_shows(site, "quota list --json", &["table:full", "principal:shop", "\"limit\":500"]);
     assert_shows(site, "access cert list --json", &["admin/leaked"]);
     let settings = site.run("cluster settings --json").json();
-    for name in ["value_bytes_max", "backup_interval"] {
-        assert_eq!(settings[name]["source"], "cluster", "{name}");
+    assert_eq!(settings["value_bytes_max"]["value"], "2MiB");
+    if level >= 3 {
+        assert_eq!(settings["backup_interval"]["value"], "5m");
+        assert_eq!(settings["heal_after"]["value"], "1h");
     }
 }
 
@@ -256,14 +278,18 @@ fn write_objects(site: &Site) {
     assert!(count_chunk_files(site) > files);
 }
 
-fn assert_objects(site: &Site) {
+fn assert_objects(site: &Site, level: u8) {
     assert_shows(site, "/photos?cors=", &["GET", "https://app.example"]);
     assert_shows(site, "/photos?lifecycle=", &["Enabled", "old/", "<Days>30<"]);
     site.s3.http.get("/photos/dir/small").expect(200);
     site.s3.http.get("/photos/tiny").expect(403);
-    site.s3.http.get("/unused").expect(200);
-    assert!(site.s3.request("GET", "/photos/inline", None, &[]).expect(200).body == random_bytes(3, 8 << 10));
-    assert!(site.s3.request("GET", "/photos/raw", None, &[]).expect(200).body == raw_chunk());
+    if level >= 2 {
+        assert!(site.s3.request("GET", "/photos/raw", None, &[]).expect(200).body == raw_chunk());
+    }
+    if level >= 3 {
+        site.s3.http.get("/unused").expect(200);
+        assert!(site.s3.request("GET", "/photos/inline", None, &[]).expect(200).body == random_bytes(3, 8 << 10));
+    }
 }
 
 /// Creates a table with a narrow index, and sends the same update of an item twice.
@@ -290,9 +316,16 @@ fn write_drafts(client: &DynamoDbClient) {
     }
 }
 
-fn assert_dynamodb_tables(client: &DynamoDbClient) {
+fn assert_dynamodb_tables(client: &DynamoDbClient, level: u8) {
+    let table = wait_for("the table is described", || call(client, "DescribeTable", orders(json!({}))));
+    assert_eq!(table["Table"]["GlobalSecondaryIndexes"][0]["IndexStatus"], "ACTIVE");
+    assert_eq!(table["Table"]["StreamSpecification"]["StreamViewType"], "NEW_AND_OLD_IMAGES");
+    let ttl = call(client, "DescribeTimeToLive", orders(json!({}))).expect("the table exists");
+    assert_eq!(ttl["TimeToLiveDescription"], json!({ "AttributeName": "expires", "TimeToLiveStatus": "ENABLED" }));
     wait_for_open_orders(client, &json!([order("a", "open", DISTANT_EXPIRY)]));
-    let table = call(client, "DescribeTable", orders(json!({}))).expect("the table exists");
+    if level < 3 {
+        return;
+    }
     let tags = call(client, "ListTagsOfResource", json!({ "ResourceArn": table["Table"]["TableArn"] }));
     assert_eq!(tags.expect("failed to list the tags")["Tags"], order_tags());
 
@@ -367,7 +400,7 @@ fn write_orders(client: &DynamoDbClient) {
     }
 }
 
-/// Waits until the index has exactly these open orders. A restored table first rebuilds its index.
+/// Waits until the index has exactly these open orders.
 fn wait_for_open_orders(client: &DynamoDbClient, expected: &Json) {
     let query = orders(json!({
         "IndexName": "ByState",

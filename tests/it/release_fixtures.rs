@@ -8,8 +8,8 @@
 //!     expected.json      the contents as that build read them, and the fields of `Dataset`
 //! ```
 //!
-//! The fixture of 0.4.0 has only a backup, and one data directory that must be refused. Certificates would expire, so
-//! each run issues new ones for the same IDs.
+//! The fixtures of 0.2.0 and 0.3.0 have only a backup and exports. That of 0.4.0 has a backup, and one data directory
+//! that must be refused. Certificates would expire, so each run issues new ones for the same IDs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use serde_json::{Value as Json, json};
 
 use crate::dev_command::DevProcess;
 use crate::disk_restore::open_store;
-use crate::release_data::{Dataset, assert_ttl_and_stream_are_off, assert_writable};
+use crate::release_data::{Dataset, assert_writable};
 use crate::support::backup::{Repository, Site, assert_same, files_below};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
@@ -29,12 +29,15 @@ use crate::wait_for;
 
 /// The directory of the fixtures, relative to the package root, in which Cargo runs tests.
 const RELEASES: &str = "tests/data/releases";
-/// The first release whose data directories and exports must stay readable.
+/// The first release whose data directories must stay readable.
 const FIRST_STABLE: &str = "0.5.0";
+/// The releases with a fixture, in the order of their format levels, which start at 1.
+const RELEASE_NAMES: [&str; 4] = ["0.2.0", "0.3.0", "0.4.0", FIRST_STABLE];
 
 /// The files that one build wrote.
 struct Fixture {
     path: PathBuf,
+    level: u8,
     expected: Json,
 }
 
@@ -42,7 +45,8 @@ impl Fixture {
     fn load(name: &str) -> Self {
         let path = Path::new(RELEASES).join(name).canonicalize().expect("the fixture is missing");
         let expected = fs::read(path.join("expected.json")).expect("failed to read expected.json");
-        Self { path, expected: serde_json::from_slice(&expected).expect("expected.json is invalid") }
+        let (level, _) = (1..).zip(RELEASE_NAMES).find(|(_, release)| *release == name).expect("unknown release");
+        Self { path, level, expected: serde_json::from_slice(&expected).expect("expected.json is invalid") }
     }
 
     /// Copies a subdirectory's files into `target`, with the private modes that git does not keep.
@@ -55,7 +59,7 @@ impl Fixture {
         let mut lines: Vec<String> = serde_json::from_value(self.expected[name].clone()).expect("expected lines");
         let now = humantime::format_rfc3339(SystemTime::now()).to_string();
         lines.retain(|line| line.split_once("\"expires_at\":\"").is_none_or(|(_, time)| *time > *now));
-        // The lines that are not JSON come from S3 listings, which had milliseconds in 0.4.0.
+        // The lines that are not JSON come from S3 listings, which had milliseconds up to 0.4.0.
         for line in lines.iter_mut().filter(|line| !line.starts_with('{')) {
             if let Some(end) = line.find("Z ").or(line.find("Z<")) {
                 line.replace_range(end - 3..end, "000");
@@ -154,10 +158,10 @@ fn released_data_directories_open_and_accept_writes() {
     wait_for_hints(&cluster, |hints| hints == 0);
     let site = Site::new(cluster, &fixture.expected["app_key"]);
     assert_same(&site.contents(), &fixture.contents("data"));
-    fixture.dataset().assert_readable(&site);
+    fixture.dataset().assert_readable(&site, fixture.level);
     assert_eq!(site.run("get unflushed").text(), "logged");
     fixture.dataset().assert_original(&site);
-    assert_writable(&site);
+    assert_writable(&site, fixture.level);
     // Repair from another replica must not hide an unreadable file. Only the copied directory is a known error.
     let logs: String = site.cluster.nodes.iter().map(Process::log).collect();
     assert_eq!(logs.lines().find(|line| line.contains("ERROR") && !line.contains("may be an older copy")), None);
@@ -170,11 +174,20 @@ fn assert_backup_restores(fixture: &Fixture) {
     let site = Site::small_with_dynamodb();
     site.restore(&repository, "latest --exact-bucket-config");
     assert_same(&site.contents(), &fixture.contents("backup"));
-    fixture.dataset().assert_readable(&site);
-    assert_ttl_and_stream_are_off(&site);
-    assert_writable(&site);
+    fixture.dataset().assert_readable(&site, fixture.level);
+    assert_writable(&site, fixture.level);
     site.create(&repository);
     repository.run("verify --read-data");
+}
+
+#[test]
+fn backup_of_0_2_0_restores_completely() {
+    assert_backup_restores(&Fixture::load("0.2.0"));
+}
+
+#[test]
+fn backup_of_0_3_0_restores_completely() {
+    assert_backup_restores(&Fixture::load("0.3.0"));
 }
 
 #[test]
@@ -189,7 +202,12 @@ fn released_backups_restore_and_accept_another_backup() {
 
 #[test]
 fn released_exports_import() {
-    let fixture = Fixture::load(FIRST_STABLE);
+    for release in ["0.2.0", "0.3.0", FIRST_STABLE] {
+        assert_exports_import(&Fixture::load(release));
+    }
+}
+
+fn assert_exports_import(fixture: &Fixture) {
     let site = Site::small();
     fixture.copy("export", &site.cluster.path(""));
     let files = files_below(&fixture.path.join("export"));

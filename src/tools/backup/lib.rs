@@ -44,6 +44,7 @@ pub use repository::fuzzing;
 pub use repository::{BackupId, BackupKey, MarkerGuard, Repository};
 pub use restore::{
     Collection, DynamoDbName, ExistingPolicy, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection,
+    TightQuota,
 };
 pub use storage::{DirectoryEntries, FileContent, Location, Storage, StorageError, WarningSink, http_client};
 pub use verify::{VerifyDepth, verify};

@@ -31,6 +31,12 @@ impl IndexDefinition {
         self.key_attributes().any(|attribute| attribute.name == name)
     }
 
+    /// Returns the size of the attributes under which the index lists `item`, or `None` if it does not.
+    #[must_use]
+    pub fn key_bytes(&self, item: &Item) -> Option<usize> {
+        self.lists(item).then(|| self.key_attributes().filter_map(|key| item.get(&key.name)).map(Value::size).sum())
+    }
+
     /// Returns whether the index lists `item`, which it does if all key attributes are present and valid.
     pub(crate) fn lists(&self, item: &Item) -> bool {
         is_valid(&self.partition, item, PARTITION_BYTES_MAX) && is_valid(&self.sort, item, SORT_BYTES_MAX)

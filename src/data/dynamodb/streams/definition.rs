@@ -89,7 +89,7 @@ impl StreamDefinition {
     }
 
     /// Returns the number of shards, which is valid even if the definition is corrupt.
-    pub(super) fn shards(&self) -> u8 {
+    pub(crate) fn shards(&self) -> u8 {
         self.shards.clamp(1, SHARDS_MAX)
     }
 
@@ -120,6 +120,29 @@ impl TableDefinition {
     #[must_use]
     pub fn open_stream(&self) -> Option<&StreamDefinition> {
         self.streams.last().filter(|stream| stream.is_open())
+    }
+
+    /// Appends a new stream, and returns the IDs of the oldest ones if it displaces any.
+    pub(crate) fn add_stream<S: Store>(
+        &mut self,
+        view: StreamViewType,
+        status: StreamStatus,
+        shards: u8,
+        store: &S,
+    ) -> Vec<TableId> {
+        // Labels must differ, and rise even if this node's clock is behind.
+        let earliest = self.streams.last().map_or(0, |last| last.created_at.as_millis().saturating_add(1));
+        self.streams.push(StreamDefinition {
+            id: TableId::new(store.random_id()),
+            view,
+            status,
+            created_at: store.now().max(WallTime::from_millis(earliest)),
+            shards,
+            iterator_key: store.random_id().to_be_bytes(),
+            closed_at: None,
+            seals: Vec::new(),
+        });
+        self.streams.drain(..self.streams.len().saturating_sub(STREAMS_MAX)).map(|stream| stream.id).collect()
     }
 }
 
@@ -211,19 +234,7 @@ impl StreamSpecification {
         store: &S,
     ) -> Result<(), Error> {
         let missing = || Error::invalid_parameter("StreamViewType must be specified when StreamEnabled is true");
-        // Labels must differ, and rise even if this node's clock is behind.
-        let earliest = table.streams.last().map_or(0, |last| last.created_at.as_millis().saturating_add(1));
-        table.streams.push(StreamDefinition {
-            id: TableId::new(store.random_id()),
-            view: self.stream_view_type.ok_or_else(missing)?,
-            status,
-            created_at: store.now().max(WallTime::from_millis(earliest)),
-            shards: database.stream_limits().shards,
-            iterator_key: store.random_id().to_be_bytes(),
-            closed_at: None,
-            seals: Vec::new(),
-        });
-        table.streams.drain(..table.streams.len().saturating_sub(STREAMS_MAX));
+        table.add_stream(self.stream_view_type.ok_or_else(missing)?, status, database.stream_limits().shards, store);
         Ok(())
     }
 }

@@ -32,7 +32,10 @@ pub(crate) use lease::CACHE_MAX;
 pub(crate) use lease::{LEASE, LEASE_WAIT, LeaseCache, LeasedTable};
 pub(crate) use lifecycle::{CreateTable, DeleteTable, DescribeTable, ListTables, UpdateTable};
 pub use name::TableName;
-pub use restore::{abort_restore, begin_restore, finish_restore, list_definitions, list_table_names, read_definition};
+pub use restore::{
+    abort_restore, begin_restore, finish_restore, list_definitions, list_table_names, read_definition,
+    restore_ttl_and_stream,
+};
 pub(crate) use settings::Throughput;
 pub(crate) use stubs::{
     DescribeContinuousBackups, DescribeEndpoints, DescribeKinesisStreamingDestination, DescribeLimits,

@@ -5,6 +5,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use super::catalog::{self, CatalogEntry, READS_MAX};
 use super::{TableDefinition, TableId, TableName, TableStatus};
 use crate::indexes::{IndexDefinition, IndexStatus};
+use crate::streams::StreamStatus;
 use crate::{Error, ErrorKind, Store};
 
 /// Returns the definitions of all tables, including those that are being restored, in the order of their names.
@@ -27,7 +28,8 @@ pub async fn read_definition<S: Store>(store: &S, name: &TableName) -> Result<Op
 
 /// Creates an empty table like `saved`, with a new ID and the status [`TableStatus::Restoring`].
 ///
-/// Its indexes are backfilled once it is active. As at AWS, it has no stream and no TTL.
+/// Its indexes are backfilled once it is active. As at AWS, it has no stream and no TTL, unless
+/// [`restore_ttl_and_stream`] adds them.
 ///
 /// The caller writes the items to its [storage](TableDefinition::storage), and then calls [`finish_restore`] or
 /// [`abort_restore`]. Fails with [`ErrorKind::ResourceInUse`] if a table has this name.
@@ -53,6 +55,34 @@ pub async fn begin_restore<S: Store>(
         ..saved.clone()
     };
     catalog::create(store, table, None, &|_| false).await
+}
+
+/// Gives table `name` the TTL and the stream of `saved` unless it has its own, if it was restored from `origin`.
+///
+/// The table must have all of its items. The new stream starts empty. The call may be repeated.
+pub async fn restore_ttl_and_stream<S: Store>(
+    store: &S,
+    saved: &TableDefinition,
+    name: &TableName,
+    origin: &str,
+) -> Result<(), Error> {
+    catalog::update(store, name, &mut |entry: &mut CatalogEntry| {
+        let Some(table) = entry.table.as_mut().filter(|table| table.restored_from.as_deref() == Some(origin)) else {
+            return Ok(());
+        };
+        if table.ttl_attribute.is_none() {
+            table.ttl_attribute.clone_from(&saved.ttl_attribute);
+        }
+        if let (Some(stream), None) = (saved.open_stream(), table.open_stream()) {
+            // Nodes have leases only on an active table. The sweeper waits them out.
+            let status =
+                if table.status == TableStatus::Active { StreamStatus::Enabling } else { StreamStatus::Enabled };
+            let dropped = table.add_stream(stream.view, status, stream.shards(), store);
+            entry.dropped.extend(dropped);
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// Makes the table that [`begin_restore`] returned active. It may be repeated.

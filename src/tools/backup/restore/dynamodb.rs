@@ -12,13 +12,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::RegisterOutcome;
 use quorate_dynamodb::envelope::Envelope;
+use quorate_dynamodb::indexes::IndexStatus;
+use quorate_dynamodb::streams::StreamStatus;
 use quorate_dynamodb::tables::{
-    TableDefinition, TableStatus, abort_restore, begin_restore, finish_restore, read_definition,
+    TableDefinition, TableStatus, abort_restore, begin_restore, finish_restore, read_definition, restore_ttl_and_stream,
 };
+use quorate_dynamodb::value::Image;
 use quorate_dynamodb::{Error, ErrorKind};
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, TableName};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
+use super::quotas::record_bytes;
 use super::{Collection, DynamoDbName, ExistingPolicy, RestorePlan};
 use crate::error::{BackupError, Result};
 use crate::repository::PartitionDirectory;
@@ -28,6 +32,10 @@ use crate::verify::invalid_manifest;
 /// The time after which a restore checks again that its table exists. The purge of a deleted table goes on for a
 /// minute, so it also finds the items that were written until the check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The approximate size of an index entry's content, and of what it adds to the envelope of its item.
+const INDEX_ENTRY_BYTES: u64 = 100;
+/// The time between two reads of a table whose indexes are being rebuilt.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The restore of one table.
 pub(super) struct DynamoDbRestore {
@@ -59,6 +67,19 @@ impl DynamoDbRestore {
         table.restored_from.as_ref() == Some(&self.origin)
     }
 
+    pub(super) fn collection(&self) -> Collection {
+        Collection::DynamoDb(self.name.clone())
+    }
+
+    /// Estimates the bytes that an entry adds to the usage of its table.
+    pub(super) fn usage_of(&self, entry: &IndexEntry, data: EntryData) -> u64 {
+        let Some(image) = saved_image(data).filter(|_| self.action == TableAction::Write) else { return 0 };
+        let key_bytes = entry.address.key().len() + entry.address.sort().len();
+        let record = record_bytes(self.saved.storage()) + key_bytes as u64;
+        let index_keys = self.saved.indexes.iter().filter_map(|index| index.key_bytes(&image));
+        record + image.size() as u64 + index_keys.map(|key| record + INDEX_ENTRY_BYTES + key as u64).sum::<u64>()
+    }
+
     /// Describes what the restored table lacks, compared with the saved one.
     fn differences(&self) -> impl Iterator<Item = String> {
         let Self { saved, name, .. } = self;
@@ -66,16 +87,18 @@ impl DynamoDbRestore {
             (!saved.indexes.is_empty()).then_some(
                 "is rebuilding its indexes; they can be read once DescribeTable shows them and the table as ACTIVE",
             ),
-            saved.ttl_attribute.as_ref().map(|_| "has no TTL, unlike the saved table; enable it with UpdateTimeToLive"),
-            saved.open_stream().map(|_| "has no stream, unlike the saved table; enable one with UpdateTable"),
+            saved
+                .ttl_attribute
+                .as_ref()
+                .map(|_| "has no TTL, unlike the saved table; --exact-bucket-config enables it"),
+            saved.open_stream().map(|_| "has no stream, unlike the saved table; --exact-bucket-config enables one"),
         ];
         differences.into_iter().flatten().map(move |difference| format!("DynamoDB table {name} {difference}"))
     }
 
     /// Returns the address and the value that an entry gets in `table`, or `None` if the entry is invalid.
     fn convert(table: &TableDefinition, entry: &IndexEntry, data: EntryData) -> Option<(Address, Bytes)> {
-        let EntryData::Register { value: Some(value), .. } = data else { return None };
-        let image = Envelope::decode(&value.bytes).ok()?.into_image()?;
+        let image = saved_image(data)?;
         let address = table.key_schema.encode_item_key(&image).ok()?.address(table.storage());
         let is_valid =
             entry.values == 1 && address.key() == entry.address.key() && address.sort() == entry.address.sort();
@@ -244,9 +267,17 @@ impl RestorePlan<'_> {
         }
         let store = self.cluster.client.model_store();
         for restore in self.dynamodb.values() {
+            let is_usable = is_complete(restore) || self.options.partial;
+            // This also covers a table that an earlier run has finished.
+            if is_usable && self.options.exact_bucket_config {
+                let DynamoDbRestore { saved, name, origin, .. } = restore;
+                let enable = async || restore_ttl_and_stream(&store, saved, name, origin).await.map_err(repeatable);
+                self.cluster.retry(enable).await?;
+            }
             let Some(table) = restore.table.get() else { continue };
-            if is_complete(restore) || self.options.partial {
+            if is_usable {
                 match self.cluster.retry(async || finish_restore(&store, table).await.map_err(repeatable)).await {
+                    Ok(()) if self.options.exact_bucket_config => {}
                     Ok(()) => restore.differences().for_each(|warning| self.cluster.progress.warn(warning)),
                     Err(BackupError::DynamoDb(error)) if error.kind == ErrorKind::ResourceNotFound => {
                         let name = &table.name;
@@ -265,6 +296,34 @@ impl RestorePlan<'_> {
         }
         Ok(())
     }
+
+    /// Waits until the indexes and the streams of the restored tables can be used. The nodes do that work.
+    pub(super) async fn await_dynamodb(&self) -> Result<()> {
+        let started = Instant::now();
+        for restore in self.dynamodb.values() {
+            let name = &restore.name;
+            let is_pending = |table: TableDefinition| {
+                let is_building = table.indexes.iter().any(|index| index.status == IndexStatus::Creating)
+                    || table.open_stream().is_some_and(|stream| stream.status == StreamStatus::Enabling);
+                is_building && restore.is_origin_of(&table) && table.status == TableStatus::Active
+            };
+            while self.cluster.retry(async || self.read_definition(name).await).await?.is_some_and(is_pending) {
+                if started.elapsed() > CHECK_INTERVAL {
+                    self.cluster.progress.warn(format!(
+                        "waiting for the indexes of DynamoDB table {name}; all data is restored, and the nodes finish \
+                         them even if you interrupt this command"
+                    ));
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn saved_image(data: EntryData) -> Option<Image> {
+    let EntryData::Register { value: Some(value), .. } = data else { return None };
+    Envelope::decode(&value.bytes).ok()?.into_image()
 }
 
 /// Converts the error of a catalog change that is safe to repeat, so that an unknown outcome is retried.

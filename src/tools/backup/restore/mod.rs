@@ -1,7 +1,7 @@
 //! Restores a backup with ordinary writes.
 //!
 //! [`RestorePlan::new`] examines the backup and the cluster without changing anything. [`RestorePlan::execute`] then
-//! writes the settings, the items and objects, and last the grants, so that applications get access to complete data.
+//! writes the settings, the items and objects, and then the grants, so that applications get access to complete data.
 //!
 //! Unless it replaces, a restore loses to the writes and deletes that applications make meanwhile ([`RestoreRun`]).
 //!
@@ -18,7 +18,7 @@ use quorate_client::{RestoreRun, ScanEntry};
 use quorate_model::objects::{BucketConfig, ObjectError, Versioning};
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::settings::{ClusterSettings, SettingValues, SettingsChange};
+use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::{Address, TableName, WallTime};
 use serde::Serialize;
 use tokio::sync::Mutex;
@@ -36,12 +36,16 @@ mod delete;
 mod dynamodb;
 mod object;
 mod plan;
+mod quotas;
 mod selection;
+mod settings;
 mod write;
 
 use dynamodb::DynamoDbRestore;
 use object::RestorePass;
+pub use quotas::TightQuota;
 pub use selection::{Collection, DynamoDbName, Selection};
+use settings::SettingsPlan;
 use write::EntryWriter;
 
 /// The treatment of items and objects that the cluster already has.
@@ -76,7 +80,8 @@ pub struct RestoreOptions {
     pub delete_others: bool,
     /// Whether to restore the intact part of a backup that is known to be incomplete.
     pub partial: bool,
-    /// Whether buckets get their saved configuration, including public access and enabled lifecycle rules.
+    /// Whether to restore the configuration that can publish or delete data, or weaken a guarantee: that of buckets,
+    /// the TTL and the streams of DynamoDB tables, and all cluster settings.
     pub exact_bucket_config: bool,
 }
 
@@ -137,7 +142,8 @@ pub struct RestorePlan<'a> {
     /// The selected DynamoDB tables, by the names of their internal tables in the backup.
     dynamodb: BTreeMap<TableName, DynamoDbRestore>,
     access_additions: AccessPolicy,
-    raised_settings: SettingValues,
+    settings: SettingsPlan,
+    tight_quotas: Vec<TightQuota>,
     /// The sizes of the selected records that the cluster had at the time of the plan.
     existing_sizes: RefCell<RecordSizes>,
     missing: Vec<MissingItem>,
@@ -168,9 +174,14 @@ impl RestorePlan<'_> {
         &self.access_additions
     }
 
-    /// Returns the cluster settings that the restore raises to their saved values.
-    pub const fn raised_settings(&self) -> &SettingValues {
-        &self.raised_settings
+    /// Returns the cluster settings that the restore stores, with their final values.
+    pub fn new_cluster_settings(&self) -> SettingValues {
+        self.settings.before_data.clone().into_iter().chain(self.settings.after_data.clone()).collect()
+    }
+
+    /// Returns the storage quotas that the restored data would exceed, or nearly so.
+    pub fn tight_quotas(&self) -> &[TightQuota] {
+        &self.tight_quotas
     }
 
     /// Restores everything that is intact. The restore is complete only if the returned report is empty.
@@ -180,8 +191,7 @@ impl RestorePlan<'_> {
     pub async fn execute(self) -> Result<(RestoreStats, Defects)> {
         let expected: ItemCounts = self.targets.values().map(|target| target.counts).sum();
         self.cluster.progress.set_total(expected.bytes);
-        // Large values need their size limit first.
-        self.cluster.retry(async || self.restore_settings().await).await?;
+        self.restore_settings(&self.settings.before_data).await?;
         for (collection, target) in &self.targets {
             self.cluster.retry(async || self.prepare(collection, target).await).await?;
         }
@@ -201,7 +211,11 @@ impl RestorePlan<'_> {
             self.delete_others(expected.items).await?;
         }
         self.restore_bucket_configs().await?;
+        self.restore_settings(&self.settings.after_data).await?;
         self.restore_access().await?;
+        if self.options.exact_bucket_config {
+            self.await_dynamodb().await?;
+        }
         Ok((self.stats.into_inner(), self.defects.into_inner()))
     }
 
@@ -319,17 +333,6 @@ impl RestorePlan<'_> {
             self.absorb(written.map_err(|error| error.for_item(&address))).map(drop)
         };
         stream::iter(entries).try_for_each_concurrent(REQUEST_CONCURRENCY, restore).await
-    }
-
-    async fn restore_settings(&self) -> Result<()> {
-        if self.raised_settings.is_empty() {
-            return Ok(());
-        }
-        let mut session = self.cluster.client.policy_session().await?;
-        // The earliest timestamp keeps any value that an administrator has set since the plan.
-        let settings = ClusterSettings::default().change(&self.raised_settings, WallTime::default());
-        let settings = settings.map_err(|error| BackupError::Refused(format!("invalid saved setting: {error}")))?;
-        Ok(session.apply_settings(&SettingsChange { settings, allowed: Vec::new() }).await?)
     }
 
     async fn restore_access(&self) -> Result<()> {

@@ -1,13 +1,14 @@
 //! The checks that precede a restore. They read the backup's indexes and scan the cluster, but change nothing.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::objects::{BucketName, ObjectError, Versioning};
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::settings::{Setting, SettingValues};
+use quorate_protocol::settings::Setting;
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 
+use super::settings::{LargestValue, SettingsPlan};
 use super::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreTarget};
 use crate::cluster::Cluster;
 use crate::error::{BackupError, Result};
@@ -49,7 +50,8 @@ impl<'a> RestorePlan<'a> {
             targets,
             dynamodb: BTreeMap::new(),
             access_additions,
-            raised_settings: SettingValues::new(),
+            settings: SettingsPlan::default(),
+            tight_quotas: Vec::new(),
             existing_sizes,
             missing,
             defects,
@@ -58,9 +60,9 @@ impl<'a> RestorePlan<'a> {
         };
         plan.check_dynamodb().await?;
         plan.check_access().await?;
-        plan.check_cluster_settings().await?;
-        plan.check_backup().await?;
+        let largest = plan.check_backup().await?;
         plan.check_existing().await?;
+        plan.check_cluster_settings(largest).await?;
         plan.check_settings().await?;
         plan.check_versioning().await?;
         plan.check_bucket_configs().await?;
@@ -102,51 +104,15 @@ impl<'a> RestorePlan<'a> {
         Ok(())
     }
 
-    /// Selects the saved cluster settings that are safer than the cluster's, unless the cluster has stored its own.
-    async fn check_cluster_settings(&mut self) -> Result<()> {
-        let Cluster { client, progress, .. } = self.cluster;
-        let saved = self.manifest.access.as_ref().and_then(|access| access.settings.as_ref());
-        let Some((replicas, saved)) = saved.filter(|_| self.options.selection.is_none()) else { return Ok(()) };
-        let session = self.cluster.retry(async || Ok(client.policy_session().await?)).await?;
-        let members = self.cluster.retry(async || Ok(session.statuses().await?)).await?;
-        let stored = session.settings().values();
-        for (&setting, &value) in saved {
-            let effective = members.iter().filter_map(|(_, status)| status.settings.effective);
-            let current = effective.map(|settings| settings.get(setting)).max();
-            let is_applicable = match setting {
-                // The cluster's own implicit tables must stay writable.
-                Setting::ImplicitTables => {
-                    let usage = client.tables().usage().await;
-                    let is_restored = |name: &TableName| self.targets.contains_key(&Collection::Table(name.clone()));
-                    usage.missing.is_empty()
-                        && usage.tables.keys().all(|table| table.is_model_table() || is_restored(table))
-                }
-                _ => !setting.is_quorum() || *replicas == session.replicas(),
-            };
-            let is_safer = match setting {
-                Setting::BackupInterval => current > Some(value),
-                // The right time depends on the machines, not on the data.
-                Setting::HealAfter => false,
-                _ => current < Some(value),
-            };
-            if is_applicable && !stored.contains_key(&setting) && is_safer {
-                self.raised_settings.insert(setting, value);
-            } else if current != Some(value) {
-                let value = setting.format(value);
-                progress.warn(format!("the setting {setting}={value} is not restored; use `quorate cluster set`"));
-            }
-        }
-        Ok(())
-    }
-
     /// Counts the selected entries, and checks that their files exist.
-    async fn check_backup(&mut self) -> Result<()> {
+    async fn check_backup(&mut self) -> Result<LargestValue> {
+        let largest = Cell::default();
         let counts = RefCell::new(ItemCounts::default());
         let versioned = RefCell::new(BTreeSet::new());
         self.for_each_partition(async |directory, segments| {
             let inventory = directory.list().await?;
             for segment in segments {
-                let found = self.absorb(self.check_segment(&inventory, segment, &versioned).await)?;
+                let found = self.absorb(self.check_segment(&inventory, segment, &versioned, &largest).await)?;
                 *counts.borrow_mut() += found.unwrap_or_default();
             }
             Ok(())
@@ -171,8 +137,9 @@ impl<'a> RestorePlan<'a> {
         if self.is_intact() && counts != self.targets.values().map(|target| target.counts).sum() {
             self.defects.get_mut().insert(id, invalid_manifest(id));
         }
+        self.check_quotas().await?;
         if self.is_intact() || self.options.partial {
-            return Ok(());
+            return Ok(largest.get());
         }
         Err(BackupError::Refused(format!(
             "the backup is incomplete, so nothing was restored:\n{}run `quorate backup verify` to find an intact \
@@ -187,6 +154,7 @@ impl<'a> RestorePlan<'a> {
         inventory: &Inventory<'_>,
         segment: &Segment,
         versioned: &RefCell<BTreeSet<Collection>>,
+        largest: &Cell<LargestValue>,
     ) -> Result<ItemCounts> {
         let mut counts = ItemCounts::default();
         inventory.require(&segment.index).await?;
@@ -197,6 +165,7 @@ impl<'a> RestorePlan<'a> {
             let is_omitted = self.manifest.dynamodb_tables.is_omitted(entry.address.table().as_str());
             if self.options.selection.is_none() && !is_omitted || self.is_selected(&entry) {
                 counts += entry.counts();
+                largest.set(largest.get().including(&entry));
                 if entry.role != EntryRole::Whole {
                     versioned
                         .borrow_mut()
@@ -270,7 +239,8 @@ impl<'a> RestorePlan<'a> {
         let tables = self.cluster.retry(async || Ok(self.cluster.client.tables().all().await?)).await?;
         let is_whole = self.options.selection.as_ref().is_none_or(|only| only.key.is_none());
         let defaults = self.cluster.retry(async || Ok(self.cluster.client.tables().defaults().await?)).await?;
-        let requires_create = defaults.requires_create || self.raised_settings.contains_key(&Setting::ImplicitTables);
+        let requires_create =
+            defaults.requires_create || self.settings.before_data.contains_key(&Setting::ImplicitTables);
         let configured = self.targets.iter().filter(|(_, target)| target.new_settings.is_some());
         let configured: BTreeSet<_> = configured.filter_map(|(collection, _)| collection.table()).collect();
         for (collection, target) in &mut self.targets {

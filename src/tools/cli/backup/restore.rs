@@ -4,7 +4,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use quorate_backup::{
     BackupId, Collection, Defects, DynamoDbName, ExistingPolicy, MarkerGuard, Progress, Repository, RestoreOptions,
-    RestorePlan, RestoreStats, RestoreTarget, Selection,
+    RestorePlan, RestoreStats, RestoreTarget, Selection, TightQuota,
 };
 use quorate_client::Client;
 use quorate_model::objects::BucketName;
@@ -12,7 +12,9 @@ use quorate_protocol::types::TableName;
 use serde_json::{Value as Json, json};
 
 use super::before::PastTime;
-use super::{BackupArgs, BackupName, LimitArgs, defects_json, missing_json, render, require_intact, show_progress};
+use super::{
+    BackupArgs, BackupName, LimitArgs, defects_json, missing_json, print_warning, render, require_intact, show_progress,
+};
 use crate::address::{from_base64, invalid_base64, parse_table_name};
 use crate::confirm::confirm;
 use crate::exit_code::UsageError;
@@ -30,7 +32,7 @@ use crate::{output, units};
 /// access to it is enough.
 ///
 /// A DynamoDB table is always restored as a new table, so its name must be free. It is CREATING until it has all of its
-/// items. Its indexes are then rebuilt, and its TTL and stream are off. This needs admin access to dynamodb:*.
+/// items. Its indexes are then rebuilt. This needs admin access to dynamodb:*.
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
 pub(super) struct RestoreArgs {
@@ -49,7 +51,7 @@ pub(super) struct RestoreArgs {
     bucket: Option<BucketName>,
     /// Restore only this table of the DynamoDB API.
     #[arg(long, group = "only", value_name = "NAME")]
-    #[arg(conflicts_with_all = ["key", "existing", "delete_others", "exact_bucket_config"])]
+    #[arg(conflicts_with_all = ["key", "existing", "delete_others"])]
     dynamodb_table: Option<DynamoDbName>,
     /// Restore only the items of this key in the table, or this object in the bucket.
     #[arg(long, requires = "only", allow_hyphen_values = true)]
@@ -73,10 +75,11 @@ pub(super) struct RestoreArgs {
     /// Restore the intact part of a backup that has unusable files. The command still fails.
     #[arg(long, conflicts_with = "delete_others")]
     partial: bool,
-    /// Give buckets exactly their saved configuration, including public access and enabled lifecycle rules.
+    /// Restore all saved configuration exactly: that of buckets, the TTL and streams of DynamoDB tables, and the
+    /// cluster settings. It can publish or expire data, and weaken guarantees. The command then waits for the indexes.
     ///
     /// By default, a bucket that has a configuration keeps it. Any other stays private, and gets the saved CORS rules
-    /// and a disabled copy of the saved lifecycle rules.
+    /// and a disabled copy of the saved lifecycle rules. TTLs and streams are off, and only safer settings are stored.
     #[arg(long, conflicts_with_all = ["table", "key", "new_name"])]
     exact_bucket_config: bool,
     /// Show the plan, and change nothing.
@@ -100,11 +103,11 @@ enum ExistingAction {
 
 /// The context of an error that occurred after the restore had begun to write.
 #[derive(Debug)]
-struct Interrupted;
+struct Interrupted(BackupId);
 
 impl std::fmt::Display for Interrupted {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the restore is incomplete; repeat the command with --resume")
+        write!(f, "the restore is incomplete; repeat the command with --resume and the ID {}", self.0)
     }
 }
 
@@ -156,6 +159,16 @@ impl RestoreArgs {
             Some(time) => time.select_backup(&repository, client.now()).await?,
             None => self.backup.expect("clap requires a backup or --before").resolve(&repository).await?,
         };
+        // The schedule may since have saved the cluster in its half-restored state.
+        if self.resume && matches!(self.backup, Some(BackupName::Latest)) {
+            let begun = repository.restored_backups().await?;
+            if let Some(other) = begun.last().filter(|_| !begun.contains(&id)) {
+                bail!(
+                    "the interrupted restore is of backup {other}, but `latest` is now {id}; nothing was changed; pass \
+                     the ID of the one that you mean"
+                );
+            }
+        }
         let progress = Progress::default();
         let marker = show_progress("planning", &progress, MarkerGuard::for_restore(&repository, id, &progress)).await;
         let result = self.restore(args, options, client, repository, id).await;
@@ -185,6 +198,9 @@ impl RestoreArgs {
         let effect = describe_effect(&options);
         let plan =
             show_progress("planning", &progress, RestorePlan::new(&cluster, &repository, backup, options)).await?;
+        for quota in plan.tight_quotas() {
+            print_warning(&describe_quota(quota));
+        }
         let text = format!("restoring backup {id} of cluster {from:.8} into cluster {into:.8}\n{}", plan_text(&plan));
         if self.dry_run {
             return args.print(&plan_json(&plan), &format!("{text}\n{effect}"));
@@ -197,7 +213,7 @@ impl RestoreArgs {
         }
         show_progress("planning", &progress, plan.revalidate()).await?;
         let result = show_progress("restoring", &progress, plan.execute()).await;
-        let (stats, defects) = result.context(Interrupted)?;
+        let (stats, defects) = result.context(Interrupted(id))?;
         let RestoreStats { restored, unchanged, skipped, expired, deleted, concurrent, locks, adjusted_times } = stats;
         RestoreWarnings { concurrent, locks, adjusted_times }.print();
         let mut json = json!(stats);
@@ -215,6 +231,15 @@ fn describe_effect(options: &RestoreOptions) -> String {
     let existing = if options.existing.replaces() { "OVERWRITES existing data" } else { "adds the missing data" };
     let others = if options.delete_others { ", and DELETES what the backup does not have" } else { "" };
     format!("the restore {existing}{others}")
+}
+
+fn describe_quota(TightQuota { subject, limit, usage }: &TightQuota) -> String {
+    format!(
+        "{subject} will have up to about {}, and its quota refuses writes beyond {}; raise it with `quorate quota set \
+         {subject} SIZE`",
+        units::bytes(*usage),
+        units::bytes(*limit)
+    )
 }
 
 fn new_settings(collection: &Collection, target: &RestoreTarget) -> Option<String> {
@@ -258,7 +283,8 @@ fn access_additions(plan: &RestorePlan<'_>) -> Vec<String> {
     let revoked =
         policy.revoked_certificates().iter().map(|(identity, _)| format!("revocation of {}", identity.escape_debug()));
     let quotas = policy.quotas().limits().map(|(subject, limit)| format!("quota {subject} {}={limit}", subject.unit()));
-    let settings = plan.raised_settings().iter().map(|(name, value)| format!("setting {name}={}", name.format(*value)));
+    let settings =
+        plan.new_cluster_settings().into_iter().map(|(name, value)| format!("setting {name}={}", name.format(value)));
     grants.chain(quotas).chain(settings).chain(credentials).chain(revoked).collect()
 }
 
@@ -277,6 +303,9 @@ fn plan_json(plan: &RestorePlan<'_>) -> Json {
             "new_settings": new_settings(collection, target),
         })
     });
+    let quotas = plan.tight_quotas().iter().map(|TightQuota { subject, limit, usage }| {
+        json!({ "subject": subject.to_string(), "limit": limit, "estimated_usage": usage })
+    });
     let backup = plan.backup();
     json!({
         "dry_run": true,
@@ -287,5 +316,6 @@ fn plan_json(plan: &RestorePlan<'_>) -> Json {
         "missing_unlisted": backup.missing.count.saturating_sub(backup.missing.listed.len() as u64),
         "targets": targets.collect::<Json>(),
         "access_additions": access_additions(plan),
+        "tight_quotas": quotas.collect::<Json>(),
     })
 }
