@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::CursorError;
 use super::request::StoredCopy;
-use crate::types::{ExpiryError, TableKindError};
+use crate::types::{ExpiryError, TableKindError, shorten};
+
+/// Maximum length of the message of a [`Failure`], which may quote a request. It fits the state of every replica.
+const MESSAGE_BYTES_MAX: usize = 2048;
 
 named_enum! {
     /// The category of a failed request. The HTTP API maps it to a status code, and the CLI to an exit code.
@@ -133,10 +136,11 @@ impl From<ExpiryError> for Failure {
 }
 
 impl Failure {
-    /// Creates a failure without stored copies or a retry delay.
+    /// Creates a failure without stored copies or a retry delay. A very long message loses its middle.
     #[must_use]
     pub fn new(code: FailureCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), stored: Vec::new(), retry_after_ms: 0, cause: FailureCause::Unspecified }
+        let message = shorten(message.into(), MESSAGE_BYTES_MAX);
+        Self { code, message, stored: Vec::new(), retry_after_ms: 0, cause: FailureCause::Unspecified }
     }
 
     /// Creates the failure of a write that does not fit a storage quota. The write was not applied.
@@ -158,5 +162,18 @@ impl Failure {
     pub fn overloaded(message: impl Into<String>, retry_after: Duration) -> Self {
         let retry_after_ms = u32::try_from(retry_after.as_millis()).unwrap_or(u32::MAX);
         Self { retry_after_ms, ..Self::new(FailureCode::Overloaded, message) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_with_huge_input_keeps_only_its_cause_and_remedy() {
+        let failure = Failure::new(FailureCode::BadInput, format!("unknown name {}; use another", "x".repeat(1 << 20)));
+        let text = failure.to_string();
+        assert!(text.len() <= MESSAGE_BYTES_MAX, "{} bytes", text.len());
+        assert!(text.starts_with("unknown name xx") && text.ends_with("xx; use another"), "{text}");
     }
 }
