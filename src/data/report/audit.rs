@@ -13,7 +13,7 @@ use quorate_protocol::types::{AUDIT_TABLE, Address, WallTime};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::escape::escape_bytes;
+use crate::escape::escape_line;
 
 const KEY: &str = "log";
 /// The longest time between the entries of one command. It allows for the timeouts of members that are down.
@@ -141,7 +141,7 @@ impl AuditLine {
         let outcome = outcome.as_str();
         let reason = reason.as_ref().map_or_default(|reason| format!(" ({reason})"));
         let line = format!("{time}  {principal}  {source}  {nodes}  {action}  {target}  {outcome}{reason}");
-        escape_bytes(line.as_bytes()) + "\n"
+        escape_line(line.as_bytes()) + "\n"
     }
 
     /// Formats the action as one line of JSON.
