@@ -13,7 +13,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use quorate_protocol::types::{ClusterId, NodeId};
+use quorate_protocol::types::{ClusterId, NodeId, excerpt};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, SerialNumber,
@@ -443,7 +443,7 @@ fn host_name(host: &str) -> Result<SanType, AuthorityError> {
         (1..=63).contains(&label.len()) && label.bytes().all(allowed)
     };
     if host.len() > HOST_BYTES_MAX || !host.strip_prefix("*.").unwrap_or(host).split('.').all(label) {
-        return Err(AuthorityError::Host(host.chars().take(HOST_BYTES_MAX).collect()));
+        return Err(AuthorityError::Host(excerpt(host)));
     }
     Ok(SanType::DnsName(host.try_into()?))
 }

@@ -90,6 +90,24 @@ pub fn create_directories(path: &Path, access: FileAccess) -> io::Result<()> {
     sync_parent(path)
 }
 
+/// Creates a private directory for keys unless it exists. If it is empty, it is [excluded from Git](exclude_from_git).
+pub fn create_key_directory(path: &Path) -> io::Result<()> {
+    create_directories(path, FileAccess::Private)?;
+    // A shared directory may let its users add files, but not list them.
+    if fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none()) {
+        exclude_from_git(path)?;
+    }
+    Ok(())
+}
+
+/// Makes Git ignore a whole directory, which must hold none of the user's own files. Keeps an existing `.gitignore`.
+pub fn exclude_from_git(directory: &Path) -> io::Result<()> {
+    match create_new(&directory.join(".gitignore"), FileAccess::Private) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        file => file.and_then(|mut file| file.write_all(b"*\n").and_then(|()| file.sync_all())),
+    }
+}
+
 /// Creates an empty file. Fails if the path exists, even as a dangling link.
 pub fn create_new(path: &Path, access: FileAccess) -> io::Result<File> {
     let mode = if access == FileAccess::Public { 0o644 } else { 0o600 };

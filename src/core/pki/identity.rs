@@ -12,7 +12,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use quorate_protocol::types::{ClusterId, NodeId, plural};
+use quorate_protocol::types::{ClusterId, NodeId, excerpt, plural};
 use rustls_pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::X509Certificate;
@@ -131,9 +131,9 @@ impl Identity {
 /// Fails unless the certificate contains exactly one URI, of the form `spiffe://<cluster>`.
 pub fn cluster_of_authority(certificate: &CertificateDer<'_>) -> Result<ClusterId, IdentityError> {
     let uri = uri_of(certificate)?;
-    let domain = uri.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Scheme(truncate(&uri)))?;
+    let domain = uri.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Scheme(excerpt(&uri)))?;
     if domain.contains('/') {
-        return Err(IdentityError::NotAuthority(truncate(&uri)));
+        return Err(IdentityError::NotAuthority(excerpt(&uri)));
     }
     parse_cluster(domain, &uri)
 }
@@ -158,8 +158,8 @@ impl FromStr for Identity {
     type Err = IdentityError;
 
     fn from_str(text: &str) -> Result<Self, IdentityError> {
-        let rest = text.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Scheme(truncate(text)))?;
-        let wrong_path = || IdentityError::Path(truncate(text));
+        let rest = text.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Scheme(excerpt(text)))?;
+        let wrong_path = || IdentityError::Path(excerpt(text));
         let (domain, path) = rest.split_once('/').ok_or_else(wrong_path)?;
         let cluster = parse_cluster(domain, text)?;
         let (kind, name) = path.split_once('/').ok_or_else(wrong_path)?;
@@ -182,13 +182,13 @@ pub fn check_name(name: &str) -> Result<(), IdentityError> {
     let length = 1..=NAME_BYTES_MAX;
     // SPIFFE forbids relative path segments, and they would also be unsafe in file names.
     if !length.contains(&name.len()) || !name.bytes().all(allowed) || matches!(name, "." | "..") {
-        return Err(IdentityError::Name(truncate(name)));
+        return Err(IdentityError::Name(excerpt(name)));
     }
     Ok(())
 }
 
 fn parse_cluster(domain: &str, text: &str) -> Result<ClusterId, IdentityError> {
-    let wrong = || IdentityError::TrustDomain(truncate(text));
+    let wrong = || IdentityError::TrustDomain(excerpt(text));
     if is_lower_case(domain) { domain.parse().map_err(|_| wrong()) } else { Err(wrong()) }
 }
 
@@ -223,13 +223,6 @@ pub(crate) fn parse_certificate<'a>(certificate: &'a CertificateDer<'_>) -> Resu
         ))),
         Err(e) => Err(IdentityError::Certificate(e.to_string())),
     }
-}
-
-/// Maximum number of characters of untrusted text quoted in an error.
-const ECHO_CHARS_MAX: usize = 128;
-
-fn truncate(text: &str) -> String {
-    text.chars().take(ECHO_CHARS_MAX).collect()
 }
 
 #[cfg(test)]

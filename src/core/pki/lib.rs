@@ -36,6 +36,7 @@
 //! | [`verifier`], `chain` | Verification of a peer's certificate and its chain |
 //! | [`revocation`], `serial` | Revoked certificates, revocation lists, and the serial numbers that they contain |
 //! | [`files`] | Creation of private files, for keys and for everything else that a command writes |
+//! | [`text`] | Decoding of the text files that users write |
 //! | [`secrets`] | Generation of bearer tokens and S3 access keys |
 //! | [`summary`] | Human-readable summaries of certificates and revocation lists |
 //! | [`tls`] | Configurations for rustls and quinn |
@@ -54,6 +55,7 @@ pub mod revocation;
 pub mod secrets;
 mod serial;
 pub mod summary;
+pub mod text;
 pub mod time;
 pub mod tls;
 pub mod verifier;

@@ -9,6 +9,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 use crate::files::{self, FileAccess};
+use crate::text;
 
 /// Maximum size of a PEM file. Real ones have a few kilobytes, but a wrong path could name a file of any size.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -124,7 +125,7 @@ const fn is_private(owner: u32, mode: u32) -> bool {
     mode & forbidden == 0
 }
 
-/// Reads a file's contents and metadata through a single open handle.
+/// Reads a file's text as UTF-8, and its metadata, through a single open handle.
 fn read(path: &Path) -> Result<(Vec<u8>, Metadata), PemError> {
     let unreadable = |source| PemError::Unreadable { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
@@ -134,10 +135,10 @@ fn read(path: &Path) -> Result<(Vec<u8>, Metadata), PemError> {
     if u64::try_from(read).map_or(true, |read| read > FILE_BYTES_MAX) {
         return Err(PemError::TooLarge { path: path.to_owned() });
     }
-    Ok((bytes, metadata))
+    Ok((text::decode_lossy(&bytes).into_owned().into_bytes(), metadata))
 }
 
-/// Creates both a certificate file and its key file, or neither. Creates the directory with mode 0700 if necessary.
+/// Creates both a certificate file and its key file, or neither. A missing directory is created private.
 ///
 /// # Errors
 /// Returns [`PemError::Exists`] if either file exists, and [`PemError::Unwritable`] for I/O errors.
@@ -189,7 +190,7 @@ fn unwritable(path: &Path) -> impl FnOnce(io::Error) -> PemError {
 }
 
 fn create_directory(directory: &Path) -> Result<(), PemError> {
-    files::create_directories(directory, FileAccess::Private).map_err(unwritable(directory))
+    files::create_key_directory(directory).map_err(unwritable(directory))
 }
 
 /// Creates a new file and fsyncs it, so that a crash cannot lose the key of a certificate that is already distributed.

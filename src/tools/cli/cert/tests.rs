@@ -172,5 +172,5 @@ fn copy_hands_out_one_key_and_never_that_of_the_ca() {
     cert(dir.path(), &format!("copy ca {}", target.display())).unwrap_err();
     let mut files: Vec<_> = std::fs::read_dir(&target).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     files.sort();
-    assert_eq!(files, ["ca.crt", "n1.crt", "n1.key"]);
+    assert_eq!(files, [".gitignore", "ca.crt", "n1.crt", "n1.key"]);
 }

@@ -234,7 +234,8 @@ mod tests {
             let loaded = ServerConfig::load(Some(packaged), crate::config::parse_env_file(&text).unwrap());
             assert_eq!(loaded.unwrap().config.listen.to_string(), listen);
             Credentials::load_at(&CredentialFiles::named(&host, "node"), CertTime::now()).unwrap();
-            assert_eq!(fs::read_dir(host).unwrap().count(), 4);
+            assert_eq!(fs::read_dir(&host).unwrap().count(), 5);
+            assert_eq!(fs::read_to_string(host.join(".gitignore")).unwrap(), "*\n");
         }
         fs::rename(dir.path().join("hosts/app"), dir.path().join("moved")).unwrap();
         let profile = Profile::load(&dir.path().join("moved/client.toml")).unwrap();
