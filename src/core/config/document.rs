@@ -9,6 +9,7 @@ use std::io::{self, Read};
 use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 
+use quorate_pki::text;
 use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -21,9 +22,6 @@ use crate::error::ConfigError;
 
 /// Maximum size of a configuration file. Real files are a few kilobytes, but a wrong path could name a disk image.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
-
-/// Maximum number of characters of a value that an error message quotes.
-const FOUND_CHARACTERS_MAX: usize = 64;
 
 /// The path and text of a configuration file, together with its overrides from environment variables.
 ///
@@ -40,7 +38,7 @@ pub(crate) struct ConfigDocument {
 }
 
 impl ConfigDocument {
-    /// Reads a UTF-8 file of at most [`FILE_BYTES_MAX`] bytes, without parsing it.
+    /// Reads a text file of at most [`FILE_BYTES_MAX`] bytes, without parsing it.
     pub(crate) fn read(path: &Path) -> Result<Self, ConfigError> {
         let unreadable = |source: io::Error| match source.kind() {
             io::ErrorKind::NotFound => ConfigError::Missing(path.to_owned()),
@@ -56,8 +54,8 @@ impl ConfigDocument {
                 "the file is larger than 1 MiB, the limit for a configuration file; check the path",
             ));
         }
-        let text = String::from_utf8(bytes).map_err(|_| syntax_error("the file is not UTF-8 text; check the path"))?;
-        Ok(Self::new(path, text))
+        let text = text::decode(&bytes).map_err(|error| syntax_error(&error.to_string()))?;
+        Ok(Self::new(path, text.into_owned()))
     }
 
     /// Wraps the `text` of a configuration file for parsing. `path` is used in errors and to resolve relative paths.
@@ -169,11 +167,11 @@ impl ConfigDocument {
         self.text.bytes().take(offset).filter(|b| *b == b'\n').count() + 1
     }
 
-    /// Returns the first line of the text at `span`, truncated for use in an error message.
+    /// Returns the first line of the text at `span`, for use in an error message.
     fn snippet(&self, span: &Range<usize>) -> String {
         let source = if span.start > self.text.len() { &self.env_text } else { &self.text };
         let text = source.get(span.clone()).unwrap_or_default();
-        let mut found: String = text.lines().next().unwrap_or_default().chars().take(FOUND_CHARACTERS_MAX).collect();
+        let mut found = text.lines().next().unwrap_or_default().to_owned();
         if found.len() < text.trim_end().len() {
             found.push_str(" ..");
         }

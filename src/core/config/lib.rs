@@ -19,6 +19,7 @@
 //! | [`server`] | The server configuration, [`ServerConfig`] |
 //! | [`profile`] | The client profile, [`Profile`]: cluster addresses and credentials |
 //! | [`memory_plan`] | The division of a node's memory |
+//! | [`proc_file`] | Reading of the files in `/proc` that contain names |
 //! | [`document`] | A TOML file, with source positions for errors |
 //! | `environment` | Overrides from `QUORATE_*` environment variables |
 //! | `field` | Metadata of configuration keys, for the reference, the overrides and errors |
@@ -32,6 +33,7 @@ mod error;
 mod field;
 mod memory;
 pub mod memory_plan;
+pub mod proc_file;
 pub mod profile;
 pub mod server;
 mod suggest;

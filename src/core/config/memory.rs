@@ -6,19 +6,19 @@
 use std::fs;
 use std::path::Path;
 
-use procfs::process::{MountInfo, Process};
-use procfs::{Current, Meminfo, ProcError, ProcResult, ProcessCGroup};
+use procfs::process::{MountInfo, MountInfos};
+use procfs::{Current, Meminfo, ProcError, ProcResult, ProcessCGroup, ProcessCGroups};
 
+use crate::proc_file;
 use crate::units::ByteSize;
 
 /// Returns the memory that this process may use, in whole mebibytes.
 pub(crate) fn detect() -> ProcResult<ByteSize> {
-    let process = Process::myself()?;
     let machine = Meminfo::current()?.mem_total;
-    let limit = match process.cgroups() {
+    let limit = match proc_file::read::<ProcessCGroups>("/proc/self/cgroup") {
         // The kernel was built without cgroups.
         Err(ProcError::NotFound(_)) => None,
-        cgroups => cgroup_limit(&cgroups?.0, &process.mountinfo()?.0),
+        cgroups => cgroup_limit(&cgroups?.0, &proc_file::read::<MountInfos>("/proc/self/mountinfo")?.0),
     };
     Ok(share(ByteSize::new(limit.map_or(machine, |limit| limit.min(machine))), 1))
 }
@@ -49,7 +49,7 @@ fn cgroup_limit(cgroups: &[ProcessCGroup], mounts: &[MountInfo]) -> Option<u64> 
 
 #[cfg(test)]
 mod tests {
-    use procfs::{FromBufRead, ProcessCGroups};
+    use procfs::FromBufRead;
 
     use super::*;
 

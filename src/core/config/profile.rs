@@ -8,8 +8,8 @@
 //! ```
 //!
 //! In order of precedence, the path comes from `--profile PATH`, the variable `QUORATE_PROFILE`, or the default
-//! `./.quorate/client.toml`, which `quorate dev` writes. If an explicitly named file is missing, discovery fails
-//! instead of trying the next source, because a command meant for one cluster must not reach another.
+//! `./.quorate/client.toml`, which `quorate dev` writes. If an explicitly named file is missing, or the variable is
+//! empty, discovery fails instead of trying the next source. A command meant for one cluster must not reach another.
 
 use std::ffi::OsString;
 use std::fs;
@@ -20,13 +20,13 @@ use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
 use quorate_pki::files::{self, FileAccess};
-use quorate_protocol::types::HostPort;
+use quorate_protocol::types::{HostPort, excerpt};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use crate::document::ConfigDocument;
 use crate::error::ConfigError;
-use crate::server::{host_port, replicas_max, request_timeout};
+use crate::server::{checked_path, host_port, replicas_max, request_timeout};
 use crate::units::ConfigDuration;
 
 pub use crate::environment::PROFILE_VARIABLE;
@@ -64,8 +64,11 @@ pub enum ProfileError {
          that contains {PROFILE_PATH} (written by `quorate dev`)", .0.display()
     )]
     None(PathBuf),
+    /// `QUORATE_PROFILE` is set to the empty string, as by an unset shell variable.
+    #[error("{PROFILE_VARIABLE} is empty; set it to the path of a client profile, or unset it to use {PROFILE_PATH}")]
+    EmptyVariable,
     /// The explicitly specified profile does not exist.
-    #[error("client profile {} (from {origin}) does not exist", path.display())]
+    #[error("client profile {} (from {origin}) does not exist", excerpt(path.display()))]
     Named {
         /// The source of the path: `--profile` or `QUORATE_PROFILE`.
         origin: &'static str,
@@ -88,9 +91,9 @@ pub enum ProfileError {
 #[serde(deny_unknown_fields)]
 struct RawProfile {
     nodes: Option<Spanned<Vec<Spanned<String>>>>,
-    certificate: Option<String>,
-    key: Option<String>,
-    ca: Option<String>,
+    certificate: Option<Spanned<String>>,
+    key: Option<Spanned<String>>,
+    ca: Option<Spanned<String>>,
     read_quorum: Option<Spanned<i64>>,
     write_quorum: Option<Spanned<i64>>,
     timeout: Option<Spanned<ConfigDuration>>,
@@ -109,11 +112,10 @@ impl Profile {
 
     /// Implements [`Profile::discover`] for a given value of `QUORATE_PROFILE` and working directory.
     fn discover_in(explicit: Option<&Path>, variable: Option<OsString>, cwd: &Path) -> Result<Self, ProfileError> {
-        // An empty value is the usual way to unset a variable for a single command.
-        let variable = variable.filter(|value| !value.is_empty()).map(PathBuf::from);
         let (origin, path) = match (explicit, variable) {
             (Some(path), _) => (Some("--profile"), path.to_owned()),
-            (None, Some(path)) => (Some(PROFILE_VARIABLE), path),
+            (None, Some(path)) if path.is_empty() => return Err(ProfileError::EmptyVariable),
+            (None, Some(path)) => (Some(PROFILE_VARIABLE), path.into()),
             (None, None) => {
                 let path = cwd.join(PROFILE_PATH);
                 check_trusted(&path)?;
@@ -136,9 +138,7 @@ impl Profile {
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let document = ConfigDocument::read(path)?;
         let file: RawProfile = document.parse()?;
-        let resolve = |value, field, example| -> Result<PathBuf, ConfigError> {
-            Ok(document.resolve(&document.require::<String>(value, field, example)?))
-        };
+        let resolve = |value, field, example| checked_path(&document, &document.require(value, field, example)?);
         let nodes = document.require(file.nodes, "nodes", "nodes = [\"127.0.0.1:7400\"]")?;
         let quorum = |value: Option<Spanned<i64>>| match value {
             Some(value) => document.int_in_range(Some(&value), 1, 1..=replicas_max()).map(Some),

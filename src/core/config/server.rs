@@ -38,7 +38,7 @@ mod checked;
 pub mod effective;
 mod raw;
 
-pub(super) use check::{host_port, replicas_max, request_timeout};
+pub(super) use check::{host_port, path as checked_path, replicas_max, request_timeout};
 
 /// The memory for each shard that a new node derives. A shard's queues and buffers can take an eighth of it.
 const SHARD_MEMORY_BYTES: u64 = 512 << 20;

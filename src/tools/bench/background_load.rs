@@ -6,7 +6,8 @@
 
 use std::fs;
 
-use procfs::process::Process;
+use procfs::process::Status;
+use quorate_config::proc_file;
 
 /// Length of a clock tick in microseconds. Linux always reports 100 ticks per second to user space.
 const TICK_US: u64 = 10_000;
@@ -17,7 +18,7 @@ const BUSY_COLUMNS: [usize; 4] = [0, 1, 2, 7];
 /// unavailable.
 pub(crate) fn busy_us() -> Option<u64> {
     let stat = fs::read_to_string("/proc/stat").ok()?;
-    parse_busy_us(&stat, &Process::myself().ok()?.status().ok()?.cpus_allowed_list?)
+    parse_busy_us(&stat, &proc_file::read::<Status>("/proc/self/status").ok()?.cpus_allowed_list?)
 }
 
 /// Returns the fraction (0 to 1) of the machine's CPU capacity used by processes outside the benchmark.

@@ -213,7 +213,7 @@ impl Report {
         Self {
             format: REPORT_FORMAT,
             created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
-            command: std::env::args().collect(),
+            command: std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect(),
             program: format!("quorate {} ({commit})", env!("CARGO_PKG_VERSION")),
             machine: MachineInfo::detect(),
             cluster,

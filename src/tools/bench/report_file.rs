@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use quorate_pki::files::{self, FileAccess};
+use quorate_pki::text;
 use serde::Deserialize;
 
 use crate::report::{REPORT_FORMAT, Report};
@@ -54,21 +55,22 @@ impl Report {
 
     /// Parses and validates a JSON report. `path` is used only in error messages.
     fn parse(path: &Path, bytes: &[u8]) -> Result<Self, ReportFileError> {
-        let not_report =
-            |error: serde_json::Error| ReportFileError::NotReport { path: path.to_owned(), reason: error.to_string() };
+        let invalid = |reason: String| ReportFileError::NotReport { path: path.to_owned(), reason };
+        let not_report = |error: serde_json::Error| invalid(error.to_string());
+        let text = text::decode(bytes).map_err(|error| invalid(error.to_string()))?;
         // Check the version first, because a newer format may have a different structure.
-        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(not_report)?;
+        let FormatHeader { format } = serde_json::from_str(&text).map_err(not_report)?;
         if format > REPORT_FORMAT {
             return Err(ReportFileError::UnsupportedFormat { path: path.to_owned(), found: format });
         }
-        let report: Self = serde_json::from_slice(bytes).map_err(not_report)?;
+        let report: Self = serde_json::from_str(&text).map_err(not_report)?;
         // Computing percentiles requires sorted histograms, which this crate always writes.
         for run in &report.runs {
             for operations in run.operations.values() {
                 for counts in [&operations.latency, &operations.service] {
                     if !counts.0.is_sorted_by(|a, b| a.0 < b.0) {
                         let reason = format!("the latency histogram of run {:?} is not sorted", run.name);
-                        return Err(ReportFileError::NotReport { path: path.to_owned(), reason });
+                        return Err(invalid(reason));
                     }
                 }
             }

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 use std::ops::Add;
 
 use procfs::ProcResult;
+use procfs::process::Status;
+use quorate_config::proc_file;
 
 use crate::observer::MonitoredProcess;
 use crate::report::ProcessStats;
@@ -140,7 +142,7 @@ impl UsageSample {
     fn read_summary(pid: u32) -> ProcResult<Self> {
         let process = process(pid)?;
         let stat = process.stat()?;
-        let status = process.status()?;
+        let status: Status = proc_file::read(&format!("/proc/{pid}/status"))?;
         Ok(Self {
             ticks_us: (stat.utime + stat.stime) * TICK_US,
             threads: BTreeMap::new(),

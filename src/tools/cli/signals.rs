@@ -4,6 +4,8 @@ use std::fs::File;
 use std::task::Poll;
 
 use anyhow::Context as _;
+use procfs::process::Status;
+use quorate_config::proc_file;
 use rustix::process::{Signal, getpgrp};
 use rustix::termios::tcgetpgrp;
 use tokio::signal::unix::{self, SignalKind};
@@ -18,7 +20,7 @@ pub(super) struct SignalListener(Vec<(Signal, unix::Signal)>);
 impl SignalListener {
     /// Installs the handlers. A signal that is ignored, as under `nohup`, stays ignored here and in the command.
     pub(super) fn new() -> anyhow::Result<Self> {
-        let status = procfs::process::Process::myself().and_then(|process| process.status());
+        let status = proc_file::read::<Status>("/proc/self/status");
         let ignored = status.context("cannot read the process status; mount /proc")?.sigign;
         let handled = FORWARDED.into_iter().filter(|signal| ignored & (1 << (signal.as_raw() - 1)) == 0);
         let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));

@@ -89,7 +89,6 @@ fn flag_overrides_variable_which_overrides_default_path() {
     };
     assert_eq!(port(Some(&other), Some(&third)), 7500);
     assert_eq!(port(None, Some(&third)), 7600);
-    assert_eq!(port(None, Some(Path::new(""))), 7400);
     assert_eq!(port(None, None), 7400);
 }
 
@@ -113,6 +112,8 @@ fn missing_explicit_profile_does_not_fall_back_to_default_path() {
     assert_eq!(error, format!("client profile {} (from --profile) does not exist", missing.display()));
     let error = Profile::discover_in(None, Some(missing.clone().into()), dir.path()).unwrap_err().to_string();
     assert_eq!(error, format!("client profile {} (from QUORATE_PROFILE) does not exist", missing.display()));
+    let error = Profile::discover_in(None, Some("".into()), dir.path()).unwrap_err().to_string();
+    assert!(error.starts_with("QUORATE_PROFILE is empty; set it"), "{error}");
 }
 
 #[test]
@@ -161,4 +162,30 @@ fn profile_writable_by_others_is_rejected_unless_explicit() {
     assert_eq!(untrusted_reason(0, 0o644, 1000), None);
     assert!(untrusted_reason(1001, 0o600, 1000).unwrap().contains("user 1001"));
     assert!(untrusted_reason(1001, 0o600, 0).is_some());
+}
+
+#[test]
+fn profile_that_windows_saved_has_the_same_settings() {
+    let (_dir, path) = write_profile(VALID);
+    let expected = Profile::load(&path).unwrap();
+    let text = format!("\u{feff}{}", VALID.replace('\n', "\r\n"));
+    for bytes in [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        fs::write(&path, bytes).unwrap();
+        assert_eq!(Profile::load(&path).unwrap(), expected);
+    }
+}
+
+#[test]
+fn errors_quote_only_the_ends_of_a_huge_field_or_value() {
+    let huge = "x".repeat(100_000);
+    for (line, cause) in [
+        (format!("{huge} = 1"), "expected one of nodes"),
+        (format!("read_quorum = \"{huge}\""), "expected an integer"),
+        (format!("http = [\"{huge}\"]"), "expected a base URL"),
+    ] {
+        let text = format!("nodes = [\"n1:7400\"]\ncertificate = \"a\"\nkey = \"b\"\nca = \"c\"\n{line}");
+        let (_dir, path) = write_profile(&text);
+        let error = Profile::load(&path).unwrap_err().to_string();
+        assert!(error.len() < 1000 && error.contains(cause), "{error:.2000}");
+    }
 }

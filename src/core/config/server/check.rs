@@ -122,7 +122,7 @@ fn node_name(document: &ConfigDocument, name: &Spanned<String>) -> Result<String
     Err(document.reject(name.span(), format!("must be 1 to {NODE_NAME_BYTES_MAX} characters from a-z, 0-9 and -")))
 }
 
-fn path(document: &ConfigDocument, path: &Spanned<String>) -> Result<PathBuf, ConfigError> {
+pub(crate) fn path(document: &ConfigDocument, path: &Spanned<String>) -> Result<PathBuf, ConfigError> {
     if path.get_ref().is_empty() {
         return Err(
             document.reject(path.span(), "the path is empty; use an absolute path or one relative to this file")
@@ -459,9 +459,8 @@ fn storage(document: &ConfigDocument, storage: &raw::Storage, data_dir: &Path) -
         |field: &Bytes, min| field.is_some().then(|| size_in_range(document, field, min, min, MEMORY_MAX)).transpose();
     let memory = match optional_size(&storage.memory, MEMORY_MIN)? {
         Some(memory) => memory,
-        // Without access to `/proc`, the field is required.
-        None => document
-            .require(memory::detect().ok(), "storage.memory", "memory = \"4 GiB\"")?
+        None => memory::detect()
+            .map_err(|error| ConfigError::UnknownMemory(error.to_string()))?
             .clamp(MEMORY_MIN, MEMORY_MAX),
     };
     // The defaults leave two thirds of the memory for requests and for the page cache.

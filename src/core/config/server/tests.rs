@@ -263,7 +263,7 @@ fn missing_unreadable_or_oversized_file_is_rejected() {
     );
     let error = ServerConfig::load(Some(dir.path()), []).unwrap_err();
     assert!(matches!(error, ConfigError::Unreadable { .. }), "{error}");
-    fs::write(&path, [0xff, 0xfe]).unwrap();
+    fs::write(&path, [0xff, 0x41]).unwrap();
     assert!(ServerConfig::load(Some(&path), []).unwrap_err().to_string().contains("is not UTF-8 text"));
     fs::write(&path, " ".repeat((1 << 20) + 1)).unwrap();
     assert!(ServerConfig::load(Some(&path), []).unwrap_err().to_string().contains("is larger than 1 MiB"));

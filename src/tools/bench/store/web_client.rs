@@ -6,7 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -17,14 +17,14 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use quorate_client::wall_clock_now;
+use quorate_pki::{PemError, pem};
 use quorate_protocol::types::{HostPort, WriteId};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::pem::{self, PemObject as _};
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 use super::signer::{AccessKey, Signer};
@@ -276,12 +276,9 @@ async fn handshake(
 }
 
 fn tls_connector(endpoints: &Endpoints) -> Result<TlsConnector, SettingsError> {
-    let unreadable = |field, path: &Path, error: pem::Error| {
-        SettingsError::field(field, format!("cannot read {}: {error}", path.display()))
-    };
-    let read_chain = |path: &Path| CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    let unreadable = |field| move |error: PemError| SettingsError::field(field, error.to_string());
     let certificates = match &endpoints.ca {
-        Some(path) => read_chain(path).map_err(|error| unreadable("ca", path, error))?,
+        Some(path) => pem::read_certificates(path).map_err(unreadable("ca"))?,
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();
@@ -297,8 +294,8 @@ fn tls_connector(endpoints: &Endpoints) -> Result<TlsConnector, SettingsError> {
     let config = match &endpoints.client_certificate {
         None => builder.with_no_client_auth(),
         Some(ClientCertificate { certificate, key }) => {
-            let chain = read_chain(certificate).map_err(|error| unreadable("profile", certificate, error))?;
-            let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unreadable("profile", key, error))?;
+            let chain = pem::read_certificates(certificate).map_err(unreadable("profile"))?;
+            let key = pem::read_key(key).map_err(unreadable("profile"))?;
             let config = builder.with_client_auth_cert(chain, key);
             config.map_err(|error| SettingsError::field("profile", format!("invalid certificate or key: {error}")))?
         }
