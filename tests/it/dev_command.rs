@@ -1,6 +1,9 @@
 //! Tests of `quorate dev` from a new user's point of view: it starts, suggests commands that work, and stops on Ctrl-C.
 
+use std::ffi::OsStr;
+use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,7 +14,9 @@ use tempfile::TempDir;
 use crate::support::backup::{Repository, Site};
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::s3::S3Client;
-use crate::support::{CommandOutput, HttpClient, PROGRAM, Process, Signal, item_path, shell, shell_with_timeout};
+use crate::support::{
+    CliCommand, CommandOutput, HttpClient, PROGRAM, Process, Signal, item_path, shell, shell_with_timeout,
+};
 use crate::{assert_contains, poll, wait_for};
 
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
@@ -362,4 +367,27 @@ fn production_refuses_weak_keys_from_a_backup_or_a_data_directory() {
     server.wait_for_log(" listening on ");
     check_keys(dev.address(0));
     HttpClient::new(dev.address(0)).get("/minio/health/live").expect(403);
+}
+
+/// Earlier releases wrote no `.gitignore`. The name of the working directory need not be UTF-8.
+#[test]
+fn new_and_existing_directories_are_excluded_from_git() {
+    let dev = DevProcess::new(&[]);
+    let project = dev.dir.path().join(OsStr::from_bytes(b"caf\xe9"));
+    fs::create_dir(&project).expect("failed to create the directory");
+    let ignore_file = project.join(".quorate/.gitignore");
+    let arguments = ["dev", "--nodes", "1", "--base-port", &dev.ports.first().to_string()];
+    for run in ["first.log", "second.log"] {
+        let mut process = Process::new(arguments, &project, &dev.dir.path().join(run));
+        process.start();
+        process.wait_for_log("press Ctrl-C to stop");
+        CliCommand::new().args(["put", "k", "v"]).current_dir(&project).run().expect_code(0);
+        process.stop_cleanly();
+        assert_eq!(fs::read_to_string(&ignore_file).expect("failed to read .gitignore"), "*\n");
+        fs::remove_file(&ignore_file).expect("failed to remove .gitignore");
+    }
+    for (directory, is_excluded) in [("certs", true), (".", false)] {
+        CliCommand::new().args(["cert", "init", "n1", "--dir", directory]).current_dir(&project).run().expect_code(0);
+        assert_eq!(project.join(directory).join(".gitignore").exists(), is_excluded, "{directory}");
+    }
 }

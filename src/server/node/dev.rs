@@ -4,6 +4,7 @@
 //!   DIR/certs/   ca, n1 n2 n3 .., client, admin   created once
 //!   DIR/n1 n2 .. data directories                 kept between runs
 //!   DIR/client.toml, admin.toml                   profiles for the command line
+//!   DIR/.gitignore                                keeps all of this out of Git
 //!   DIR/aws.env                                   the endpoints and the access key, as variables for AWS clients
 //! ```
 //!
@@ -186,12 +187,8 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
         return Err(DevError::Port(options.base_port));
     }
     let certs = options.dir.join("certs");
-    files::create_directories(&certs, FileAccess::Private).map_err(|source| DevError::file(&certs, source))?;
-    if options.dir.ends_with(".quorate") {
-        // Profile discovery rejects a directory that other users can write, which a permissive umask may have created.
-        let restricted = fs::set_permissions(&options.dir, fs::Permissions::from_mode(0o700));
-        restricted.map_err(|source| DevError::file(&options.dir, source))?;
-    }
+    prepare_directory(&options.dir).map_err(|source| DevError::file(&options.dir, source))?;
+    files::create_key_directory(&certs).map_err(|source| DevError::file(&certs, source))?;
     delete_removed_nodes(&options.dir, &certs)?;
     let reused = !node_numbers(&certs)?.is_empty();
     make_certificates(&certs, if reused { 0 } else { options.nodes })?;
@@ -210,6 +207,26 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
         result = result.and(node.join().map_err(|source| DevError::node(node_name(number), source)));
     }
     result
+}
+
+/// Creates the cluster's directory, and excludes it from Git unless the user has other files in it.
+fn prepare_directory(dir: &Path) -> std::io::Result<()> {
+    files::create_directories(dir, FileAccess::Private)?;
+    let is_default = dir.ends_with(".quorate");
+    if is_default {
+        // Profile discovery rejects a directory that other users can write, which a permissive umask may have created.
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o700))?;
+    }
+    let is_own = |entry: fs::DirEntry| {
+        entry.file_name().to_str().is_some_and(|name| {
+            ["certs", "client.toml", "admin.toml", "aws.env"].contains(&name)
+                || name.strip_prefix('n').is_some_and(|number| number.parse::<u16>().is_ok())
+        })
+    };
+    if is_default || fs::read_dir(dir)?.all(|entry| entry.is_ok_and(is_own)) {
+        files::exclude_from_git(dir)?;
+    }
+    Ok(())
 }
 
 /// Creates the certificate of a new node and returns the node's name. The `quorate dev` process that runs in `dir`
@@ -354,7 +371,6 @@ impl DevRunner<'_> {
     fn publish(&mut self, key: AccessKey, reused: bool) -> Result<DevCluster, DevError> {
         self.key = Some(key.clone());
         self.nodes.values().for_each(|node| node.shared.readiness.finish_setup());
-        let certs = fs::canonicalize(&self.certs).map_err(|source| DevError::file(&self.certs, source))?;
         let numbers = || self.nodes.keys().copied();
         let nodes: Vec<SocketAddr> =
             numbers().map(|number| control_address(self.options, number)).collect::<Result<_, _>>()?;
@@ -364,7 +380,7 @@ impl DevRunner<'_> {
             let path = self.options.dir.join(file);
             let profile = Profile {
                 nodes: nodes.iter().copied().map(Into::into).collect(),
-                tls: CredentialFiles::named(&certs, identity),
+                tls: CredentialFiles::named(&self.certs, identity),
                 read_quorum: None,
                 write_quorum: None,
                 timeout: Duration::from_secs(2),
@@ -599,10 +615,8 @@ fn node_config(
     number: u16,
     s3: Option<SocketAddr>,
 ) -> Result<ServerConfig, DevError> {
-    let certs = fs::canonicalize(certs).map_err(|source| DevError::file(certs, source))?;
     let dir = fs::canonicalize(&options.dir).map_err(|source| DevError::file(&options.dir, source))?;
     let name = node_name(number);
-    let files = CredentialFiles::named(&certs, &name);
     let apis = s3.map_or_else(String::new, |address| {
         let listen = SocketAddr::new(options.listen, address.port());
         format!(
@@ -612,19 +626,17 @@ fn node_config(
         )
     });
     // Use the real parser, so that development nodes get the same defaults and validation as production nodes.
-    // The caches are small and fixed, because the nodes share a workstation.
+    // The caches are small and fixed, because the nodes share a workstation. The paths are relative, because TOML
+    // cannot hold the name of a directory that is not UTF-8.
     let text = format!(
-        "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\n\
-         [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\nexpose = true\nhosts = {}\n\
+        "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\n\
+         [tls]\ncertificate = \"certs/{name}.crt\"\nkey = \"certs/{name}.key\"\nca = \"certs/{CERTIFICATE_FILE}\"\n\
+         [http]\nlisten = \"{}\"\nexpose = true\nhosts = {}\n\
          [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n\
          encrypted = {}\n{apis}",
-        quoted(&dir.join(&name)),
         control_address(options, number)?,
         options.shards,
         options.durability,
-        quoted(&files.certificate),
-        quoted(&files.key),
-        quoted(&files.ca),
         http_address(options, number)?,
         toml::Value::from(options.hosts.clone()),
         options.accepts_aes256,
@@ -633,15 +645,10 @@ fn node_config(
     config.listen.set_ip(options.listen);
     config.http.listen.set_ip(options.listen);
     // With another `--listen` or `--base-port` than in the previous run, all stored addresses are wrong.
-    for seed in node_numbers(&certs)? {
+    for seed in node_numbers(certs)? {
         config.seeds.extend(control_address(options, seed).ok().map(Into::into));
     }
     Ok(config)
-}
-
-/// Formats a path as a TOML string.
-fn quoted(path: &Path) -> String {
-    toml::Value::String(path.display().to_string()).to_string()
 }
 
 fn new_spec(options: &DevOptions, cluster: ClusterId, nodes: &BTreeMap<u16, Node>) -> Result<ClusterSpec, DevError> {

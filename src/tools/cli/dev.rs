@@ -263,7 +263,8 @@ fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String
     let is_default = options.dir == Path::new(DEFAULT_DIR);
     let profile = if is_default { String::new() } else { format!(" --profile {}", cluster.profile.display()) };
     let dir_option = if is_default { String::new() } else { format!(" --dir {dir}") };
-    let program = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
+    let program = std::env::args_os().next().unwrap_or_else(|| "quorate".into());
+    let program = program.display();
     lines.extend([
         "\ntry these in another terminal:".to_owned(),
         format!("  . {dir}/aws.env && aws s3 ls"),
