@@ -9,7 +9,7 @@ use quorate_model::scan::ScanError;
 use quorate_pki::TlsError;
 use quorate_protocol::ring::{LayoutError, MetadataError};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
-use quorate_protocol::types::{ExpiryError, HostPort, TableKindError, WriteId, plural};
+use quorate_protocol::types::{ExpiryError, HostPort, TableKindError, WriteId, excerpt, plural};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{CursorError, Failure, FailureCode, Kind, WireError};
 use quorate_transport::{BindError, CallError, SessionError};
@@ -112,7 +112,7 @@ pub enum ClientError {
     #[error("it is out, and {0}")]
     Out(String),
     /// No cluster member has the given name or ID. Nothing was sent.
-    #[error("{0} is not a member of the cluster")]
+    #[error("{} is not a member of the cluster", excerpt(.0.escape_debug()))]
     NoSuchNode(String),
 }
 

@@ -21,6 +21,8 @@ pub struct Range<'a> {
     after: Option<Cursor>,
     /// Whether R was set for this request, which `.cas` tables do not support.
     has_own_quorum: bool,
+    /// Whether the upper bound is the empty sort key, which a request would take for no bound.
+    is_empty: bool,
     timeout: Duration,
 }
 
@@ -48,7 +50,7 @@ impl<'a> Range<'a> {
     pub(crate) fn new(shared: &'a Arc<ClientInner>, first: Address) -> Self {
         let consistency = shared.quorums.options().read();
         let request = RangeRequest { consistency, ..RangeRequest::from(first) };
-        Self { shared, request, after: None, has_own_quorum: false, timeout: shared.timeouts.request }
+        Self { shared, request, after: None, has_own_quorum: false, is_empty: false, timeout: shared.timeouts.request }
     }
 
     /// Restricts the range to sort keys that have the starting sort key as a prefix.
@@ -57,9 +59,10 @@ impl<'a> Range<'a> {
         self
     }
 
-    /// Sets the exclusive upper bound for sort keys.
+    /// Sets the exclusive upper bound for sort keys. No sort key is below an empty bound.
     pub fn until(mut self, sort: impl Into<Bytes>) -> Self {
         self.request.until = sort.into();
+        self.is_empty = self.request.until.is_empty();
         self
     }
 
@@ -108,9 +111,12 @@ impl<'a> Range<'a> {
 
     /// Reads one page. Items on which the replicas differ are resolved with individual gets before it is returned.
     pub async fn send(self) -> Result<Page, ClientError> {
-        let Self { shared, request, after, has_own_quorum, timeout } = self;
+        let Self { shared, request, after, has_own_quorum, is_empty, timeout } = self;
         if has_own_quorum {
             request.first.table().require_ordinary("read quorums")?;
+        }
+        if is_empty {
+            return Ok(Page { items: Vec::new(), next: None });
         }
         let request = match &after {
             Some(cursor) => request.after(cursor).map_err(ClientError::Cursor)?,

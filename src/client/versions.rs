@@ -66,11 +66,13 @@ impl fmt::Debug for Context {
     }
 }
 
+/// Parses the text of a context. Empty text is invalid, because a write without a context replaces all versions.
 impl FromStr for Context {
     type Err = ContextError;
 
     fn from_str(text: &str) -> Result<Self, ContextError> {
-        version::CausalContext::token_from_text(text).map(Self)
+        let context = Self(version::CausalContext::token_from_text(text)?);
+        if context.is_none() { Err(ContextError::Length(0)) } else { Ok(context) }
     }
 }
 

@@ -260,3 +260,14 @@ async fn keep_latest_keeps_the_last_writer_wins_winner() {
     client.tables().keep_latest(vec![cart.clone()]).await.unwrap();
     assert_eq!(client.get(cart).send().await.unwrap().single().unwrap().bytes, "second");
 }
+
+#[tokio::test]
+async fn empty_context_or_upper_bound_is_not_taken_for_none() {
+    for text in ["", "="] {
+        text.parse::<crate::Context>().unwrap_err();
+    }
+    let (_cluster, client) = start().await;
+    let key = Address::new("t".into(), "k".into(), "".into()).unwrap();
+    client.put(key.clone(), "v").send().await.unwrap();
+    assert_eq!(client.range(key.clone()).until("").send().await.unwrap().items, []);
+}

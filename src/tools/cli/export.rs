@@ -177,7 +177,8 @@ impl ExportRead {
             }
             Self::Range { first, until, limit, after } => (first, until, limit, after),
         };
-        let range = client.range(first.clone()).until(until.clone()).limit(limit);
+        let range = client.range(first.clone()).limit(limit);
+        let range = if until.is_empty() { range } else { range.until(until.clone()) };
         let range = if let Some(cursor) = &after { range.after(cursor) } else { range };
         let page = range.send().await.with_context(|| read_error(&first))?;
         let at = |sort: Bytes| Address::new(first.table().as_bytes().clone(), first.key().clone(), sort);
