@@ -11,8 +11,9 @@ from ._errors import BatchError, Error, Indeterminate, Rejected, Unavailable
 from ._models import update_fields, validate_names
 from ._request import Request, ResourcePath
 from ._retry import Failure, Operation, Write
+from ._text import excerpt
 from ._transport import Transport
-from ._values import Data, Expiry, Fields, Item, WriteResult, expiry_fields, to_base64, to_json
+from ._values import Data, Expiry, Fields, Item, WriteResult, expiry_fields, reject_empty, to_base64, to_json
 
 # The limits of one request to `/v1/batch`.
 OPERATIONS_MAX = 100
@@ -191,7 +192,7 @@ class BaseBatch:
         if self._queue is None:
             raise RuntimeError("the batch is not open; queue operations inside `with client.batch() as batch`")
         if table._endpoint.transport is not self._transport:
-            raise ValueError(f"{table!r} belongs to another client; use the client that created the batch")
+            raise ValueError(f"{excerpt(table)} belongs to another client; use the client that created the batch")
         pending = Pending(table._endpoint, kind, fields | {"table": table._endpoint.table}, decode)
         self._queue.append(pending)
         return pending
@@ -281,4 +282,5 @@ def _item(key: Data, sort: Data) -> Fields:
 
 
 def _conditions(context: str | None, if_present: bool, revision: int | None) -> Fields:
+    reject_empty(context=context)
     return {"context": context, "if_present": if_present, "if_revision": None if revision is None else f"{revision:d}"}

@@ -16,6 +16,7 @@ from ._request import Request, ResourcePath
 from ._retry import Operation
 from ._runtime import Runtime
 from ._table import AsyncTable
+from ._text import excerpt
 from ._transport import Transport
 from ._values import Duration, TableInfo, TableSettings, to_seconds
 
@@ -89,9 +90,12 @@ class BaseClient:
     ) -> Self:
         """Creates a client from the `http` URLs, credentials, quorums and timeout of a client profile."""
         path = Path(path)
-        profile = tomllib.loads(path.read_text(encoding="utf-8"))
+        try:
+            profile = tomllib.loads(path.read_text(encoding="utf-8-sig"))
+        except UnicodeDecodeError:
+            raise ValueError(f"{path} is not UTF-8 text; check the path, or save the file as UTF-8") from None
         if unknown := profile.keys() - PROFILE_KEYS:
-            raise ValueError(f"{path} has unknown keys {sorted(unknown)}; use {sorted(PROFILE_KEYS)}")
+            raise ValueError(f"{path} has unknown keys {excerpt(sorted(unknown))}; use {sorted(PROFILE_KEYS)}")
         if not profile.get("http"):
             raise ValueError(f'{path} has no URLs; add a line such as http = ["https://n1:7443"]')
         files = {name: path.parent / profile[name] for name in ("ca", "certificate", "key") if name in profile}
@@ -185,12 +189,12 @@ def _absolute(path: FilePath | None) -> Path | None:
 
 def _validate_timeout(timeout: Duration) -> float:
     if not 0 < (seconds := to_seconds(timeout)) < math.inf:
-        raise ValueError(f"invalid timeout {timeout!r}; use a positive, finite number of seconds")
+        raise ValueError(f"invalid timeout {excerpt(timeout)}; use a positive, finite number of seconds")
     return seconds
 
 
 def _parse_duration(text: str) -> float:
     part, units = r"(\d+(?:\.\d+)?) *(ms|s|m) *", {"ms": 0.001, "s": 1, "m": 60}
     if not re.fullmatch(f"(?:{part})+", text):
-        raise ValueError(f'invalid timeout {text!r}; use the units ms, s or m, as in "500ms"')
+        raise ValueError(f'invalid timeout {excerpt(text)}; use the units ms, s or m, as in "500ms"')
     return sum(float(number) * units[unit] for number, unit in re.findall(part, text))

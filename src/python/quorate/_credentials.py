@@ -94,12 +94,12 @@ class CredentialSource:
 
 
 def _read_token(path: Path) -> str:
-    # Unlike UTF-8, this encoding has no error that would hold the file's contents.
-    return path.read_text(encoding="latin-1").strip()
+    # A decoding error would hold the file's contents.
+    return path.read_text(encoding="utf-8-sig", errors="replace").strip()
 
 
 def _validate_token(token: str) -> str:
     # The HTTP library's error for an invalid header would quote the token.
     if not re.fullmatch(r"[!-~]+", token):
-        raise ValueError("invalid token; it must be printable ASCII, without spaces or line breaks")
+        raise ValueError("invalid token; it must be one word of printable ASCII, in UTF-8 if it is in a file")
     return token

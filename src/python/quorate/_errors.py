@@ -2,6 +2,7 @@
 
 from typing import Self
 
+from ._text import single_line
 lazy from ._values import Item, PreparedUpdate
 
 
@@ -12,6 +13,9 @@ class Error(Exception):
     """The node's error code, such as `quorum_not_met`."""
     retry_after: float = 0
     """The seconds for which the node asked the client to wait."""
+
+    def __init__(self, message: str = "") -> None:
+        super().__init__(single_line(message))
 
     def _with(self, **details: object) -> Self:
         vars(self).update(details)

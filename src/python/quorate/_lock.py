@@ -24,6 +24,7 @@ from typing import Self
 from ._credentials import LOG
 from ._errors import ConditionFailed, Error, Indeterminate, LockBusy, LockLost, NotApplied, Rejected, Unavailable
 from ._runtime import RANDOM
+from ._text import excerpt
 from ._values import Duration, Item, to_seconds
 from ._wakeups import Wakeups
 from ._watch import AsyncWatch
@@ -59,7 +60,7 @@ class AsyncLock:
 
     def __init__(self, table: AsyncTable, key: bytes, *, shared: bool, lease: Duration, wait: Duration | None) -> None:
         if not LEASE_MIN <= to_seconds(lease) <= LEASE_MAX:
-            raise ValueError(f"invalid lease {lease!r}; use {LEASE_MIN} to {LEASE_MAX} seconds")
+            raise ValueError(f"invalid lease {excerpt(lease)}; use {LEASE_MIN} to {LEASE_MAX} seconds")
         self._table = table
         self._runtime = table._endpoint.transport.runtime
         self._key = key

@@ -8,6 +8,7 @@ from typing import Any
 from ._endpoint import JSON, PAGE_MAX, Endpoint, Listing
 from ._request import Request, ResourcePath
 from ._retry import UnrepeatableWrite
+from ._text import excerpt
 from ._values import Data, Expiry, Fields, decode_bytes, expiry_fields, parse_time, to_bytes, to_json
 
 
@@ -205,7 +206,7 @@ def validate_names(attributes: Mapping[str, object]) -> Fields:
     # `json.dumps` would turn the name 1 into "1", which may be another attribute.
     for name in attributes:
         if not isinstance(name, str):
-            raise TypeError(f"invalid attribute name {name!r}; use a string")
+            raise TypeError(f"invalid attribute name {excerpt(name)}; use a string")
     return dict(attributes)
 
 

@@ -6,6 +6,7 @@ from typing import Self
 from urllib.parse import quote_from_bytes
 
 from ._errors import Rejected
+from ._text import excerpt
 from ._values import Data, Fields, percent_encode, to_bytes
 
 UNSAFE = re.compile(rb"[/\\%;?#\x00-\x1f\x7f]")
@@ -25,7 +26,7 @@ class ResourcePath:
         """Returns a path, or raises `Rejected` if a proxy could shift its segments by merging slashes."""
         segments = tuple(map(to_bytes, (table, *names)))
         if not table or UNSAFE.search(segments[0]):
-            raise Rejected(f"invalid table name {table!r}; use a-z 0-9 . _ - ~")._with(code="bad_input")
+            raise Rejected(f"invalid table name {excerpt(table)}; use a-z 0-9 . _ - ~")._with(code="bad_input")
         # Only a column, the fourth segment, may be empty.
         if not all(segments[:3]):
             raise Rejected("the key or family is empty; use at least one byte")._with(code="bad_input")

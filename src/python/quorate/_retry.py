@@ -9,6 +9,7 @@ from typing import Self
 
 from ._errors import AccessDenied, ConditionFailed, CursorExpired, Error, Indeterminate, Rejected, Unavailable
 from ._runtime import Response
+from ._text import excerpt, single_line
 from ._transport import Transport
 from ._values import Fields, Item
 
@@ -40,6 +41,10 @@ class Failure:
     details: Fields = field(default_factory=dict)
     status: int | None = None
     is_outdated: bool = False
+
+    def __post_init__(self) -> None:
+        # The message also goes to the log.
+        self.message = single_line(self.message)
 
     @property
     def is_rejection(self) -> bool:
@@ -132,7 +137,7 @@ class Write(Operation):
     def __init__(self, write_id: str | None) -> None:
         super().__init__()
         if write_id is not None and not re.fullmatch(r"[0-9a-fA-F]{32}", write_id):
-            raise ValueError(f"invalid write ID {write_id!r}; use 32 hexadecimal digits")
+            raise ValueError(f"invalid write ID {excerpt(write_id)}; use 32 hexadecimal digits")
         self._may_apply = write_id is not None
         self.write_id = write_id or self._new_id()
         self.attempt = 1 if write_id is None else 2

@@ -14,6 +14,7 @@ from ._models import AsyncRecord, AsyncRow, AsyncSet, Cell, RowListing, decode_c
 from ._request import Request
 from ._retry import Resolve
 from ._runtime import RANDOM
+from ._text import excerpt
 from ._values import (
     NEVER,
     Conflicts,
@@ -33,6 +34,7 @@ from ._values import (
     format_time,
     parse_revision,
     parse_time,
+    reject_empty,
     to_bytes,
     to_json,
     to_millis,
@@ -290,6 +292,7 @@ class AsyncTable:
         The cells are the newest `versions` of each column in the row, in `family`, in one `column` of it, or in its
         columns with `column_prefix`. Rows without such cells are skipped.
         """
+        reject_empty(family=family)
         selection = {"family": family, "column": column, "columns": column_prefix, "versions": versions}
         query = self._endpoint.read_options | _bounds(prefix, start, stop) | selection
         return RowListing(self._endpoint, self._endpoint.path("rows"), "rows", query, _decode_row, limit)
@@ -300,6 +303,7 @@ class AsyncTable:
         It continues after `cursor`, which must come from a watch of the same table and prefix. Without one, it starts
         now, and with `snapshot` also yields every existing item. Its reads are always strict.
         """
+        reject_empty(cursor=cursor)
         return AsyncWatch(self._endpoint, to_bytes(prefix), cursor, snapshot=snapshot)
 
     def set(self, key: Data) -> AsyncSet:
@@ -374,7 +378,7 @@ class AsyncTable:
 
     def _require_cas(self, action: str) -> None:
         if not self.name.endswith(".cas"):
-            raise ValueError(f"cannot {action} in {self.name!r}; use a table whose name ends in .cas")
+            raise ValueError(f"cannot {action} in {excerpt(self.name)}; use a table whose name ends in .cas")
 
     def _with_timeout(self, limit: float) -> AsyncTable:
         return AsyncTable(replace(self._endpoint, timeout=min(limit, self._endpoint.timeout)))
@@ -414,6 +418,7 @@ def _settings(conflicts: Conflicts | None, ttl: Duration | None, versions: int |
 
 
 def _conditions(context: str | None, if_absent: bool, if_present: bool, if_revision: int | None) -> Fields:
+    reject_empty(context=context)
     if (context is not None) + if_absent + if_present + (if_revision is not None) > 1:
         raise ValueError("cannot combine context, if_absent, if_present and if_revision; pass only one")
     if context is not None:

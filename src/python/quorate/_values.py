@@ -163,6 +163,13 @@ def to_bytes(data: Data) -> bytes:
     raise TypeError(f"expected bytes or str, but got {type(data).__name__}")
 
 
+def reject_empty(**arguments: str | None) -> None:
+    """Raises `ValueError` for an empty string, which a node or a proxy could take for an omitted argument."""
+    for name, value in arguments.items():
+        if value is not None and len(value) == 0:
+            raise ValueError(f"{name} is empty; pass a value, or None to omit it")
+
+
 def to_base64(data: Data) -> str:
     return b64encode(to_bytes(data)).decode()
 

@@ -217,3 +217,42 @@ def test_fork_waits_for_a_step_of_a_tls_handshake(cluster, monkeypatch):
         wait_for(entered.is_set)
         fork(child)()
         busy.result()
+
+
+def test_empty_context_cursor_or_family_is_refused_and_changes_nothing(db, table):
+    table.put("k", "kept")
+    with db.batch() as batch:
+        for call in [
+            lambda: table.put("k", "lost", context=""),
+            lambda: table.delete("k", context=""),
+            lambda: batch.put(table, "k", "lost", context=""),
+            lambda: batch.delete(table, "k", context=""),
+            lambda: table.watch(cursor=""),
+            lambda: table.rows(""),
+        ]:
+            with pytest.raises(ValueError, match="is empty"):
+                call()
+    assert table.get("k").values == [b"kept"]
+
+
+def test_messages_are_one_short_line(db, table):
+    huge = "a\n" * 500_000
+    for call, remedy in [
+        (lambda: db.table(huge).get("k"), "use a-z"),
+        (lambda: db.table(huge).add("k"), "ends in .cas"),
+        (lambda: table.put("k", "v", write_id=huge), "32 hexadecimal digits"),
+    ]:
+        with pytest.raises((quorate.Error, ValueError), match=remedy) as caught:
+            call()
+        assert len(str(caught.value)) < 400 and "\n" not in str(caught.value)
+    message = str(pickle.loads(pickle.dumps(quorate.Rejected(f"bad {huge}; remedy"))))
+    assert message.startswith(r"bad a\na\n") and message.endswith("; remedy") and len(message) <= 2500
+
+
+def test_token_file_and_profile_may_be_windows_text(connect, cluster, table, tmp_path):
+    table.put("k", "v")
+    (tmp_path / "token").write_text(f"{cluster.token}\n", encoding="utf-8-sig", newline="\r\n")
+    assert connect(cluster.urls, token_file=tmp_path / "token").table(table.name).get("k").value == b"v"
+    profile = cluster.directory / "windows.toml"
+    profile.write_text((cluster.directory / "client.toml").read_text(), encoding="utf-8-sig", newline="\r\n")
+    assert connect(profile=profile).table(table.name).get("k").value == b"v"
