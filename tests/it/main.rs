@@ -115,6 +115,7 @@ mod unknown_outcome;
 // Only a debug build can play the next release.
 #[cfg(debug_assertions)]
 mod upgrade;
+mod user_text;
 mod watch;
 mod write_off;
 

@@ -221,7 +221,7 @@ fn describe_subcommands(parent: &Command, groups: &[OptionGroup], paragraphs: &m
 fn commands_page_is_current() {
     let summary = "This page describes every command, as its `--help` does. Options that several commands take are \
                    listed once, under\n[Shared options](#shared-options), and each command links to its groups. \
-                   Every command takes `--profile` and `--help`.";
+                   [Scripts](../guide/scripts.md) has the rules for all commands.";
     let mut root = quorate_cli::command().disable_help_subcommand(true);
     root.build();
     let mut paragraphs = vec!["# Commands".to_owned(), summary.to_owned()];

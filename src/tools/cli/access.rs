@@ -159,14 +159,15 @@ impl AccessKeyArgs {
 pub(super) fn read_secret(path: &Path) -> anyhow::Result<AccessSecret> {
     /// More than any valid secret, so that a wrong file is rejected without being read to its end.
     const READ_BYTES_MAX: u64 = 1024;
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let read = match path.to_str() {
-        Some("-") => io::stdin().take(READ_BYTES_MAX).read_to_string(&mut text),
-        _ => File::open(path).and_then(|file| file.take(READ_BYTES_MAX).read_to_string(&mut text)),
+        Some("-") => io::stdin().take(READ_BYTES_MAX).read_to_end(&mut bytes),
+        _ => File::open(path).and_then(|file| file.take(READ_BYTES_MAX).read_to_end(&mut bytes)),
     };
     // The path is not repeated, because it may be a secret that was passed by mistake.
     read.context("cannot read --secret-file")?;
-    Ok(AccessSecret::new(text.trim_end_matches(['\r', '\n']).to_owned()))
+    let text = quorate_pki::text::decode(&bytes).context("cannot read --secret-file")?;
+    Ok(AccessSecret::new(text.trim().to_owned()))
 }
 
 /// The arguments for listing grants or credentials.

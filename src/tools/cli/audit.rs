@@ -1,6 +1,6 @@
 //! `quorate audit`: prints the audit log.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
@@ -11,7 +11,7 @@ use quorate_report::audit::{AuditEntry, AuditLine, OpenLines, first_address};
 use super::cluster::MemberArgs;
 use super::connection::{Connector, block_on, with_client};
 use super::exit_code::CommandOutcome;
-use super::output;
+use super::{output, timestamp};
 
 /// Print the log of administrative actions.
 ///
@@ -21,7 +21,7 @@ use super::output;
 /// Requires an administrator certificate.
 #[derive(Debug, Args)]
 pub(crate) struct AuditArgs {
-    /// Start this long ago, such as 7d, or at a UTC time, such as 2027-01-04T09:00:00Z.
+    /// Start this long ago, such as 7d, or at a time, such as 2027-01-04T09:00:00Z or 2027-01-04T10:00:00+01:00.
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Since>,
     /// Print only the actions of this principal.
@@ -38,26 +38,26 @@ pub(crate) struct AuditArgs {
 #[derive(Debug, Clone, Copy)]
 enum Since {
     Ago(Duration),
-    /// The time since the Unix epoch.
-    At(Duration),
+    At(WallTime),
 }
 
 impl Since {
     fn resolve(self, now: WallTime) -> WallTime {
-        let since = match self {
-            Self::Ago(ago) => Duration::from_millis(now.as_millis()).saturating_sub(ago),
+        match self {
+            Self::Ago(ago) => {
+                let ago = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
+                WallTime::from_millis(now.as_millis().saturating_sub(ago))
+            }
             Self::At(time) => time,
-        };
-        WallTime::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        }
     }
 }
 
-fn parse_since(text: &str) -> Result<Since, &'static str> {
-    match (quorate_config::parse_duration(text), humantime::parse_rfc3339(text)) {
-        (Ok(ago), _) => Ok(Since::Ago(ago)),
-        (_, Ok(time)) => Ok(Since::At(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())),
-        _ => Err("expected a duration such as 7d, or a UTC time such as 2027-01-04T09:00:00Z"),
+fn parse_since(text: &str) -> Result<Since, String> {
+    if let Ok(ago) = quorate_config::parse_duration(text) {
+        return Ok(Since::Ago(ago));
     }
+    timestamp::parse_wall_time(text).map(Since::At).map_err(|error| format!("{error}, or a duration such as 7d"))
 }
 
 /// Runs `quorate audit`.

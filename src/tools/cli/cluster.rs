@@ -129,7 +129,7 @@ pub(crate) struct CreateArgs {
     grow_to: Option<u16>,
     /// Failure zone of a node, such as a rack or site. Replicas are placed in distinct zones where possible. May be
     /// repeated.
-    #[arg(long = "zone", value_name = "NAME=ZONE")]
+    #[arg(long = "zone", value_name = "NAME=ZONE", value_parser = name_value::parse_zone)]
     zones: Vec<NameValue<String>>,
     /// Relative share of the data that a node stores. May be repeated. Default: 1.
     #[arg(long = "weight", value_name = "NAME=N")]
@@ -217,6 +217,9 @@ impl CreateArgs {
                 .ok_or_else(|| UsageError(format!("{argument} {name}=...: {name} is not one of the listed nodes")))
         };
         self.zones.iter().try_for_each(|zone| require_node("--zone", &zone.name))?;
+        if let Some(NameValue { name, .. }) = self.zones.iter().find(|zone| zone.value.is_empty()) {
+            return Err(UsageError(format!("--zone {name}= is empty; name the zone, or omit the flag")));
+        }
         self.weights.iter().try_for_each(|weight| require_node("--weight", &weight.name))?;
         let mut tables = BTreeMap::new();
         for NameValue { name, value } in &self.tables {

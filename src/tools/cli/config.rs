@@ -80,6 +80,7 @@ pub(crate) fn run(command: ConfigCommand) -> anyhow::Result<()> {
 fn parse_env_file(text: &str) -> anyhow::Result<Vec<(OsString, OsString)>> {
     let lines = (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.starts_with(['#', ';']));
     let parse = |(number, line): (u32, &str)| {
+        ensure!(!line.starts_with('\u{feff}'), "systemd may misread line {number}; remove its byte order mark");
         let (name, value) = line.split_once('=').with_context(|| format!("line {number} is not NAME=VALUE"))?;
         ensure!(!name.trim().contains(' '), "systemd ignores line {number}; write NAME=VALUE, without `export`");
         let value = value.trim();

@@ -74,8 +74,8 @@ async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> a
             (None, 0) => format!("tombstone for {address:?} stored"),
         };
         warn_if_unprinted(output::print(output::write_result_text(&summary, &written, &roster).as_bytes()));
-        args.write.report_context(&written.context);
     }
+    args.write.report_context(&written.context);
     match before {
         Ok(KeyState { has_item, has_sort_keys: true }) => {
             output::print_stderr("the key has items with sort keys, which were not deleted; use --all to delete them");

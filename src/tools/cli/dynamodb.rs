@@ -14,7 +14,7 @@ use super::cluster::MemberArgs;
 use super::connection::{Connector, block_on, with_client};
 use super::exit_code::CommandOutcome;
 use super::progress_bar::ProgressReporter;
-use super::{output, units};
+use super::{escape, output, units};
 
 mod export;
 mod export_files;
@@ -91,7 +91,7 @@ fn verify(args: VerifyArgs, connector: &Connector) -> anyhow::Result<CommandOutc
         output::print(to_text(&name, &verification).as_bytes())?;
     }
     if let Some(error) = &verification.error {
-        output::print_stderr(&format!("error: {}", output::render(error.message.as_bytes())));
+        output::print_stderr(&format!("error: {}", escape::escape_line(error.message.as_bytes())));
     }
     Ok(match verification.findings {
         Findings { missing_entries: 1.., .. } | Findings { undecodable_items: 1.., .. } => CommandOutcome::Failed,

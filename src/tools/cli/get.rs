@@ -17,8 +17,8 @@ use super::{escape, output};
 /// Prints the value and nothing else. On a terminal, control characters are escaped; a file or pipe receives the exact
 /// bytes. The exit code is 4 if the item does not exist.
 ///
-/// If the item has siblings (concurrent versions), each is printed under a header with its dot and write time, the
-/// context is printed to standard error, and the exit code is 3.
+/// If the item has siblings (concurrent versions), each is printed as one line under a header with its dot and write
+/// time, and quoted as in `quorate scan`. The context is printed to standard error, and the exit code is 3.
 ///
 /// For a read-modify-write, use --print-context and pass the context to `quorate put --context`. The put then replaces
 /// only the versions that were read and keeps concurrent writes, even if the item did not exist. --json shows the
@@ -52,10 +52,13 @@ pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<Comma
     })?;
     if args.request.json {
         output::print_json(&output::versions_json(&read))?;
+        if args.print_context {
+            output::print_stderr_whole(&output::context_line(&read.context));
+        }
     } else {
         output::print_data(&format_values(&read.values, output::is_terminal(&io::stdout())))?;
         for line in diagnostics(args, &read, &label) {
-            output::print_stderr(&line);
+            output::print_stderr_whole(&line);
         }
     }
     Ok(match read.values.len() {
@@ -84,26 +87,22 @@ fn diagnostics(args: &GetArgs, read: &Versions, address: &str) -> Vec<String> {
 /// Formats a single value alone, or each sibling under a header. A single value is passed to a file or pipe unchanged.
 /// For a terminal, control characters are escaped.
 fn format_values(values: &[Value], is_terminal: bool) -> Vec<u8> {
-    let mut out = Vec::new();
-    let count = values.len();
-    for (at, value) in values.iter().enumerate() {
-        if count > 1 {
-            let written = output::format_time(value.written_at);
-            let expiry = value.expires_at.map_or_default(|expiry| format!(", expires {}", output::format_time(expiry)));
-            let header = format!("--- version {} of {count}, dot {}, written {written}{expiry}", at + 1, value.dot);
-            out.extend_from_slice(paint(TextStyle::Bold, &header).as_bytes());
-            out.push(b'\n');
+    match values {
+        [value] if is_terminal => {
+            let text = escape::escape_bytes(&value.bytes);
+            if text.ends_with('\n') { text } else { text + "\n" }.into_bytes()
         }
-        match is_terminal {
-            true => out.extend_from_slice(escape::escape_bytes(&value.bytes).as_bytes()),
-            false => out.extend_from_slice(&value.bytes),
-        }
-        let is_complete = value.bytes.last() == Some(&b'\n');
-        if (count > 1 || is_terminal) && !is_complete {
-            out.push(b'\n');
-        }
+        [value] => value.bytes.to_vec(),
+        siblings => (1..).zip(siblings).flat_map(|(at, value)| format_sibling(value, at, siblings.len())).collect(),
     }
-    out
+}
+
+/// Formats a header and one line for the value, which therefore cannot look like a further sibling.
+fn format_sibling(value: &Value, number: usize, count: usize) -> Vec<u8> {
+    let written = output::format_time(value.written_at);
+    let expiry = value.expires_at.map_or_default(|expiry| format!(", expires {}", output::format_time(expiry)));
+    let header = format!("--- version {number} of {count}, dot {}, written {written}{expiry}", value.dot);
+    [paint(TextStyle::Bold, &header).as_bytes(), b"\n", &output::join_fields([&value.bytes[..]])].concat()
 }
 
 #[cfg(test)]

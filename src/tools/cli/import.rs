@@ -21,8 +21,7 @@ mod store;
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
-use std::fs::File;
-use std::io::{BufReader, Seek as _};
+use std::io::{BufRead, Seek as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -32,6 +31,7 @@ use progress::{ImportCheckpoint, LineTracker};
 use quorate_client::{Client, ClientError};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, TableName, WallTime, WriteId, plural};
+use quorate_report::escape::escape_line;
 use source::{ImportEntry, ImportItem, ImportReader};
 use store::{ExistingPolicy, WriteCounts, WriteOptions, store};
 use tokio::task::JoinSet;
@@ -39,6 +39,7 @@ use tokio::task::JoinSet;
 use super::address::parse_table_name;
 use super::connection::Connector;
 use super::exit_code::CommandOutcome;
+use super::input_format::decompress;
 use super::jsonl::envelope;
 use super::output;
 use super::progress_bar::ProgressReporter;
@@ -53,7 +54,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Each line is {"key": ..., "value": ...}, with optional "table" and "sort". For binary data, use `key_base64`,
 /// `sort_base64` or `value_base64`. `expires_at` is an expiry time such as "2026-11-25T09:00:00Z", or null for none. If
-/// it is omitted, the table's TTL applies.
+/// it is omitted, the table's TTL applies. A time may have an offset, such as +01:00.
+///
+/// The input is UTF-8, and may be compressed with gzip or zstd. A byte order mark and Windows line ends are accepted.
 ///
 /// After a failure, repeat the command to resume without creating duplicates. After a complete import, the same command
 /// starts a new one. The exit code is 1 if any line failed.
@@ -149,9 +152,10 @@ pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<Co
     let path = &args.file;
     let not_imported = || format!("nothing was imported from {}", path.display());
     let read_error = || format!("cannot read {}", path.display());
-    let mut reader = BufReader::new(source::open(path).with_context(read_error)?);
-    let summary = envelope::verify(&mut reader).with_context(not_imported)?;
-    reader.rewind().with_context(read_error)?;
+    let mut file = source::open(path).with_context(read_error)?;
+    let summary = decompress(&file).and_then(envelope::verify).with_context(not_imported)?;
+    file.rewind().with_context(read_error)?;
+    let reader = decompress(file).with_context(read_error)?;
     let checkpoint_path = match &args.progress {
         Some(path) => path.clone(),
         None if source::is_stream(path) => ImportCheckpoint::path_for(format!("{:032x}", summary.digest).as_ref()),
@@ -240,7 +244,7 @@ impl<'a> Importer<'a> {
         }
     }
 
-    async fn run(&mut self, mut source: ImportReader<BufReader<File>>) -> anyhow::Result<CommandOutcome> {
+    async fn run(&mut self, mut source: ImportReader<impl BufRead>) -> anyhow::Result<CommandOutcome> {
         if self.lines_seen > 0 {
             self.progress.println(&format!("resuming after line {}", self.lines_seen));
         }
@@ -251,7 +255,7 @@ impl<'a> Importer<'a> {
                 Some(ImportEntry::Invalid { line, reason }) => {
                     self.stats.invalid += 1;
                     self.tracker.finish_invalid(line);
-                    self.progress.println(&format!("line {line}: {reason}"));
+                    self.progress.println(&format!("line {line}: {}", escape_line(reason.as_bytes())));
                 }
                 Some(ImportEntry::Item(item)) => {
                     self.wait_for_capacity(&item).await?;

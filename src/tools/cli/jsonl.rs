@@ -19,18 +19,18 @@
 pub(super) mod envelope;
 
 use std::borrow::Cow;
-use std::time::UNIX_EPOCH;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use quorate_client::{Revision, Versions};
+use quorate_pki::text;
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
 use quorate_protocol::types::{Address, Hlc, TableName, WallTime};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::address::from_base64;
-use super::output;
+use super::{output, timestamp};
 
 /// The unvalidated JSON fields of one line of an import or export.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -115,10 +115,12 @@ pub(super) struct ItemLine {
 impl ItemLine {
     /// Parses one JSON line of an import file, using `table` if the line names no table. The error is a human-readable
     /// reason.
-    pub(super) fn parse(text: &[u8], table: &TableName) -> Result<Self, String> {
-        let raw: RawLine = serde_json::from_slice(text).map_err(|error| {
+    pub(super) fn parse(line: &[u8], table: &TableName) -> Result<Self, String> {
+        let line = text::decode(line).map_err(|error| error.to_string())?;
+        let raw: RawLine = serde_json::from_str(&line).map_err(|error| {
             // Each line is parsed separately, so the parser's line number is always 1.
-            error.to_string().replace("line 1 column", "column")
+            let reason = error.to_string().replace("line 1 column", "column");
+            if error.is_data() { reason } else { format!("{reason}; write one JSON object per line, and no array") }
         })?;
         let key = decode_field("key", raw.key, raw.key_base64)?.ok_or("missing field \"key\" or \"key_base64\"")?;
         let sort = decode_field("sort", raw.sort, raw.sort_base64)?.unwrap_or_default();
@@ -157,10 +159,7 @@ fn parse_write_time(text: &str, counter: u16) -> Result<Hlc, String> {
 
 /// Parses the RFC 3339 timestamp in the field `name`.
 fn parse_time(name: &str, text: &str) -> Result<WallTime, String> {
-    let parse_error = || format!("invalid time {text:?} in \"{name}\"; use the format 2026-11-25T09:00:00Z");
-    let at = humantime::parse_rfc3339(text).map_err(|_| parse_error())?;
-    let since = at.duration_since(UNIX_EPOCH).map_err(|_| parse_error())?;
-    u64::try_from(since.as_millis()).map(WallTime::from_millis).map_err(|_| parse_error())
+    timestamp::parse_wall_time(text).map_err(|error| format!("invalid time {text:?} in \"{name}\"; {error}"))
 }
 
 /// Returns the bytes of a text field or of its `_base64` variant. Fails if both are present.

@@ -65,10 +65,13 @@ mod watch;
 mod address;
 mod confirm;
 mod connection;
+mod diagnostic;
+mod empty_arguments;
 mod examples;
 mod exit_code;
 mod help;
 mod init_process;
+mod input_format;
 mod jsonl;
 mod log;
 mod output;
@@ -76,9 +79,11 @@ mod progress_bar;
 mod request;
 mod signals;
 mod text_table;
+mod timestamp;
 
 use connection::Connector;
-use exit_code::CommandOutcome;
+use dynamodb::DynamoDbCommand;
+use exit_code::{CommandOutcome, UsageError};
 
 /// A leaderless, replicated key-value store with encrypted connections.
 #[derive(Debug, Parser)]
@@ -138,7 +143,7 @@ enum Command {
     #[command(subcommand)]
     Table(tables::TableCommand),
     #[command(subcommand)]
-    Dynamodb(dynamodb::DynamoDbCommand),
+    Dynamodb(DynamoDbCommand),
     Compact(compact::CompactArgs),
     Audit(audit::AuditArgs),
     Backup(backup::BackupArgs),
@@ -152,14 +157,28 @@ enum Command {
     Openapi(generate::OpenapiArgs),
 }
 
+impl Command {
+    /// Returns the argument that selects the cluster or node of a command that reads no profile.
+    const fn profile_alternative(&self) -> Option<&'static str> {
+        match self {
+            Self::Dev(_) => Some("--dir"),
+            Self::Server(_) => Some("--config"),
+            Self::Probe(_) => Some("HOST:PORT"),
+            Self::Dynamodb(DynamoDbCommand::Import(_) | DynamoDbCommand::Export(_)) => Some("--endpoint-url"),
+            _ => None,
+        }
+    }
+}
+
 /// Parses the process arguments, runs the selected command and returns its exit code.
 pub fn run() -> ExitCode {
-    let parsed = command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
-    let cli = match parsed {
-        Ok(cli) => cli,
+    let mut definition = command();
+    let matches = definition.try_get_matches_from_mut(std::env::args_os());
+    let (cli, matches) = match matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches))) {
+        Ok(parsed) => parsed,
         // The message quotes the arguments.
         Err(error) if error.use_stderr() => {
-            output::print_stderr(error.to_string().trim_end());
+            output::print_stderr(diagnostic::usage_text(error).trim_end());
             return exit_code::EXIT_USAGE.into();
         }
         Err(help) => {
@@ -173,12 +192,16 @@ pub fn run() -> ExitCode {
             return ExitCode::SUCCESS;
         }
     };
-    let result = if std::process::id() == 1 { connection::block_on(init_process::run()) } else { dispatch(cli) };
+    let result = match empty_arguments::reject(&definition, &matches) {
+        Err(error) => Err(error.into()),
+        Ok(()) if std::process::id() == 1 => connection::block_on(init_process::run()),
+        Ok(()) => dispatch(cli),
+    };
     let code = match result {
         Ok(outcome) => outcome.into(),
         Err(error) if exit_code::is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            output::print_stderr(&format!("error: {}", output::error_text(&error)));
+            output::print_error(&error);
             exit_code::exit_code_for(&error).into()
         }
     };
@@ -193,6 +216,11 @@ pub fn command() -> clap::Command {
 }
 
 fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
+    if cli.profile.is_some()
+        && let Some(remedy) = cli.command.profile_alternative()
+    {
+        return Err(UsageError(format!("--profile does not apply to this command; omit it, and use {remedy}")).into());
+    }
     let connector = Connector::new(cli.profile);
     match cli.command {
         Command::Put(args) => put::run(&args, &connector),

@@ -18,7 +18,7 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 use quorate_config::server::LogFormat;
-use quorate_report::escape::escape_output;
+use quorate_report::escape::{escape_line, escape_output};
 use quorate_server::log_queue::{self, QueuedStderr};
 use serde_json::Value as Json;
 use tracing::field::{Field, Visit};
@@ -160,7 +160,7 @@ impl EventFormatter {
         if !line.is_empty() {
             line.push(' ');
         }
-        line.push_str(&event.message.replace('\n', "\\n").replace('\t', "\\t"));
+        line.push_str(&event.message);
         for (name, value) in &event.fields {
             let value = match value {
                 Json::String(text) if is_plain(text) => text.clone(),
@@ -168,7 +168,7 @@ impl EventFormatter {
             };
             write!(line, " {name}={value}").expect("writing to a String cannot fail");
         }
-        escape_output(line.as_bytes())
+        escape_line(line.as_bytes())
     }
 
     /// Formats an event as a JSON object, with the timestamp, level, node and message first.

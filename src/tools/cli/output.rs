@@ -4,9 +4,13 @@
 //! and tabs. No caller needs to know which part of its text came from a user. The only exception is stored data that
 //! goes to a file or pipe ([`DataWriter`]).
 //!
+//! A line break in a user's text must not start a line. Listings therefore go through [`join_fields`], and errors
+//! through [`print_error`]. Every line on standard error is shortened, because it may quote a huge input.
+//!
 //! The program's own escape sequences begin with [`ESCAPE_TOKEN`], which [`render`] replaces after it has escaped the
 //! text.
 
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::sync::LazyLock;
 
@@ -22,7 +26,8 @@ use quorate_server::log_queue::{self, LinePriority};
 use rustix::fs::{FileType, fdatasync, fstat};
 use serde_json::{Value as Json, json};
 
-use super::escape;
+pub(super) use super::diagnostic::error_text;
+use super::{diagnostic, escape};
 
 /// The placeholder for the escape character. It is random and never printed, so a user's text cannot contain it.
 static ESCAPE_TOKEN: LazyLock<String> = LazyLock::new(|| {
@@ -133,16 +138,21 @@ pub(super) fn terminal_width() -> Option<usize> {
     Some(usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }
 
+/// Returns one line of tab-separated fields, in which no field can look like several.
+pub(super) fn join_fields<'a>(fields: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut line = fields.into_iter().map(escape::quote_field).collect::<Vec<_>>().join(&b'\t');
+    line.push(b'\n');
+    line
+}
+
 /// Prints one value per line. With `json_name`, each line is a JSON object with the value as base64 in that field.
-/// Otherwise values are escaped on a terminal and unchanged in a file or pipe.
 pub(super) fn print_lines<'a>(all: impl Iterator<Item = &'a Bytes>, json_name: Option<&str>) -> anyhow::Result<()> {
     let mut text = Vec::new();
     for bytes in all {
         match json_name {
-            Some(name) => text.extend(json!({ name: STANDARD.encode(bytes) }).to_string().into_bytes()),
-            None => text.extend_from_slice(bytes),
+            Some(name) => text.extend(format!("{}\n", json!({ name: STANDARD.encode(bytes) })).into_bytes()),
+            None => text.extend(join_fields([&bytes[..]])),
         }
-        text.push(b'\n');
     }
     print_data(&text)
 }
@@ -171,8 +181,23 @@ pub(super) fn print_json(json: &Json) -> anyhow::Result<()> {
     print(format!("{json}\n").as_bytes())
 }
 
-/// Writes a diagnostic line to standard error.
+/// Writes a diagnostic to standard error, and shortens each of its lines.
 pub(super) fn print_stderr(text: &str) {
+    print_stderr_whole(&text.split('\n').map(diagnostic::shorten_line).collect::<Vec<_>>().join("\n"));
+}
+
+/// Writes an error and its sources to standard error.
+pub(super) fn print_error(error: &anyhow::Error) {
+    print_stderr(&format!("error: {}", error_text(error)));
+}
+
+/// Writes the cursor of the next page to standard error.
+pub(super) fn print_cursor(cursor: impl Display) {
+    print_stderr_whole(&format!("more results: continue with --after {cursor}"));
+}
+
+/// Writes a line to standard error without shortening it, because a later command needs its cursor or context.
+pub(super) fn print_stderr_whole(text: &str) {
     // There is nowhere to report a failure of standard error.
     write_stderr(&format!("{text}\n")).unwrap_or_default();
 }
@@ -260,11 +285,4 @@ pub(super) fn write_result_text(verb: &str, written: &WriteResult, roster: &Rost
         (None, count) => format!("; the item now has {count} siblings (see `quorate get`)"),
     };
     format!("{verb} on {} ({} fsynced{fallbacks}){note}\n", nodes.join(", "), stored.fsynced())
-}
-
-/// Formats an error and its sources on one line, omitting any source that an outer message already includes.
-pub(super) fn error_text(error: &anyhow::Error) -> String {
-    let sources = error.chain().skip(1).map(ToString::to_string);
-    sources
-        .fold(error.to_string(), |text, source| if text.contains(&source) { text } else { format!("{text}: {source}") })
 }

@@ -86,7 +86,7 @@ impl WriteArgs {
     /// Prints the causal context returned by a write to standard error if `--print-context` was given.
     pub(super) fn report_context(&self, context: &Context) {
         if self.print_context {
-            output::print_stderr(&output::context_line(context));
+            output::print_stderr_whole(&output::context_line(context));
         }
     }
 }
@@ -109,8 +109,8 @@ pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<Comma
         warn_if_unprinted(output::print_json(&output::write_result_json(&written, &roster)));
     } else {
         warn_if_unprinted(output::print(output::write_result_text("stored", &written, &roster).as_bytes()));
-        args.write.report_context(&written.context);
     }
+    args.write.report_context(&written.context);
     Ok(CommandOutcome::Success)
 }
 

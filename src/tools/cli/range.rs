@@ -86,11 +86,11 @@ pub(crate) fn run(args: &RangeArgs, connector: &Connector) -> anyhow::Result<Com
     let Page { items, next } = page?;
     let text = match args.request.json {
         true => items.iter().map(|item| args.item_json(item)).collect::<anyhow::Result<String>>()?.into_bytes(),
-        false => items.iter().flat_map(|item| format_values(&item.sort, &item.versions)).collect(),
+        false => items.iter().flat_map(|item| format_values(&[&item.sort], &item.versions)).collect(),
     };
     output::print_data(&text)?;
     if let Some(next) = next {
-        output::print_stderr(&format!("more results: continue with --after {next}"));
+        output::print_cursor(next);
     }
     Ok(match items.iter().map(|item| item.versions.values.len()).max() {
         None => CommandOutcome::NotFound,
@@ -120,8 +120,9 @@ impl RangeArgs {
     }
 }
 
-/// Formats one `NAME<tab>[REVISION<tab>]VALUE` line per value of an item.
-pub(super) fn format_values(name: &[u8], versions: &Versions) -> Vec<u8> {
-    let separator = versions.revision().map_or_else(|| "\t".to_owned(), |revision| format!("\t{revision}\t"));
-    versions.values.iter().flat_map(|value| [name, separator.as_bytes(), &value.bytes, b"\n"].concat()).collect()
+/// Formats one line per value of an item, with the fields `names`, any revision, and the value.
+pub(super) fn format_values(names: &[&[u8]], versions: &Versions) -> Vec<u8> {
+    let revision = versions.revision().map(|revision| revision.to_string());
+    let prefix = names.iter().copied().chain(revision.as_deref().map(str::as_bytes));
+    versions.values.iter().flat_map(|value| output::join_fields(prefix.clone().chain([&value.bytes[..]]))).collect()
 }

@@ -7,9 +7,9 @@ use serde::Serialize;
 use super::address::AddressArgs;
 use super::connection::Connector;
 use super::exit_code::CommandOutcome;
-use super::output;
 use super::request::{RequestArgs, replica_count_parser};
 use super::touch::ExpiryArgs;
+use super::{escape, output};
 
 /// Read and update records of named attributes.
 ///
@@ -115,17 +115,24 @@ fn get(args: &RecordGetArgs, connector: &Connector) -> anyhow::Result<CommandOut
         let record = RecordJson { expires_at: attributes.expires_at().map(output::format_time), attributes };
         output::print_data(format!("{}\n", serde_json::to_string(&record)?).as_bytes())?;
     } else {
-        let lines: Vec<_> = attributes.iter().map(|(name, value)| format_attribute(name, value).into()).collect();
-        output::print_lines(lines.iter(), None)?;
+        let lines: String = attributes.iter().map(|(name, value)| format_attribute(name, value)).collect();
+        output::print_data(lines.as_bytes())?;
     }
     Ok(CommandOutcome::Success)
 }
 
-/// Formats an attribute as `NAME=TEXT` if that is one unambiguous line, and otherwise as `NAME:=JSON`.
+/// Formats an attribute as the line `NAME=TEXT` if that is unambiguous, and otherwise as `NAME:=JSON`.
 fn format_attribute(name: &str, value: &AttributeValue) -> String {
+    let is_plain = |text: &str| escape::quote_field(text.as_bytes()) == text.as_bytes();
+    let name = if is_plain(name) && !name.contains('=') { name.to_owned() } else { escape::quote(name.as_bytes()) };
     match value.parse::<String>() {
-        Ok(text) if !name.ends_with(':') && !text.contains(char::is_control) => format!("{name}={text}"),
-        _ => format!("{name}:={}", value.as_json()),
+        Ok(text) if !name.ends_with(':') && is_plain(&text) && !text.contains(char::is_control) => {
+            format!("{name}={text}\n")
+        }
+        // In JSON, these three characters can only be spacing.
+        _ => {
+            format!("{name}:={}\n", escape::escape_output(value.as_json().replace(['\t', '\n', '\r'], " ").as_bytes()))
+        }
     }
 }
 

@@ -19,6 +19,7 @@ use super::output;
 use super::put::parse_ttl;
 use super::request::{RequestArgs, replica_count_parser};
 use super::scan::BoundsArgs;
+use super::timestamp;
 
 /// Read and write wide-column rows.
 ///
@@ -70,7 +71,7 @@ pub(crate) struct RowPutArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// Timestamp of the cells, such as 2026-11-25T10:00:04Z, or microseconds since 1970. Default: now.
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp)]
     time: Option<Timestamp>,
     /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
@@ -89,7 +90,7 @@ struct CellSelectionArgs {
     #[arg(long, requires = "columns")]
     prefix: bool,
     /// Number of versions to read per column, newest first.
-    #[arg(long, default_value = "1", value_name = "N")]
+    #[arg(long, default_value = "1", value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     versions: u16,
     /// Print each cell's expiry time, or "never", before its value. JSON output does not need this flag.
     #[arg(long)]
@@ -160,17 +161,31 @@ impl RowKeyArgs {
 }
 
 impl CellSelectionArgs {
-    fn selection(&self) -> CellSelection {
-        parse_selection(self.columns.as_deref(), self.prefix)
+    fn selection(&self) -> Result<CellSelection, UsageError> {
+        match parse_selection(self.columns.as_deref(), self.prefix) {
+            CellSelection::Family(_) if self.prefix => {
+                Err(UsageError::for_argument("--prefix", &"it applies only to a column; pass FAMILY:COLUMN"))
+            }
+            selection => Ok(selection),
+        }
     }
 
     async fn read(&self, row: &Row, limit: usize, after: Option<&Cursor>) -> anyhow::Result<CellsPage> {
-        let cells = row.cells(self.selection()).versions(self.versions.max(1)).limit(limit);
+        let cells = row.cells(self.selection()?).versions(self.versions).limit(limit);
         let cells = if let Some(after) = after { cells.after(after) } else { cells };
         let cells = if let Some(r) = self.r { cells.r(r) } else { cells };
         let cells = if let Some(timeout) = self.request.timeout { cells.timeout(timeout) } else { cells };
         Ok(if self.request.strict { cells.strict() } else { cells }.send().await?)
     }
+}
+
+/// Parses microseconds since 1970, or an RFC 3339 time.
+fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
+    if let Ok(micros) = text.parse() {
+        return Ok(Timestamp::from_micros(micros));
+    }
+    let since = timestamp::parse(text).map_err(|error| format!("{error}, or microseconds since 1970"))?;
+    Ok(Timestamp::from_micros(u64::try_from(since.as_micros()).expect("a year has four digits")))
 }
 
 /// Parses `FAMILY` or `FAMILY:COLUMN` into a cell selection. `None` selects the entire row.
@@ -233,7 +248,7 @@ fn get(args: &RowGetArgs, connector: &Connector) -> anyhow::Result<CommandOutcom
     } else {
         print_cells(cells.iter().map(|cell| (None, cell)), args.select.print_expiry)?;
         if let Some(next) = next {
-            output::print_stderr(&format!("more results: continue with --after {next}"));
+            output::print_cursor(next);
         }
     }
     Ok(if cells.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
@@ -243,8 +258,8 @@ fn scan(args: &RowScanArgs, connector: &Connector) -> anyhow::Result<CommandOutc
     let RowScanArgs { key: prefix, bounds, select } = args;
     bounds.table.require_ordinary("rows")?;
     let mut reader = bounds.validate(prefix)?.with_quorum(select.r, &select.request);
-    let selection = select.selection();
-    let versions = select.versions.max(1);
+    let selection = select.selection()?;
+    let versions = select.versions;
     connector.with_client(select.request.timeout, async move |client| {
         while let Some(request) = reader.next_request(client) {
             let mut rows = reader.advance(request.rows(&selection, versions).await?);
@@ -290,15 +305,11 @@ fn print_cells<'a>(
     with_expiry: bool,
 ) -> anyhow::Result<()> {
     let line = |(key, cell): (Option<&Bytes>, &Cell)| {
-        let key = key.map_or(Vec::new(), |key| [key.as_ref(), b"\t"].concat());
-        let column = &cell.column;
-        let mut time = cell.time.to_string();
-        if with_expiry {
-            time.push('\t');
-            time.push_str(&cell.expires_at.map_or_else(|| "never".to_owned(), output::format_time));
-        }
-        let column = [column.family.as_bytes(), b":", &column.name].concat();
-        Bytes::from([&key, &column, b"\t".as_slice(), time.as_bytes(), b"\t", &cell.value].concat())
+        let column = [cell.column.family.as_bytes(), b":", &cell.column.name].concat();
+        let time = cell.time.to_string();
+        let expiry = with_expiry.then(|| cell.expires_at.map_or_else(|| "never".to_owned(), output::format_time));
+        let fields = key.map(Bytes::as_ref).into_iter().chain([&column[..], time.as_bytes()]);
+        output::join_fields(fields.chain(expiry.as_deref().map(str::as_bytes)).chain([&cell.value[..]]))
     };
-    output::print_lines(cells.map(line).collect::<Vec<_>>().iter(), None)
+    output::print_data(&cells.flat_map(line).collect::<Vec<_>>())
 }

@@ -19,6 +19,8 @@ use super::{jsonl, output};
 /// Prints one key per line. The keys of an ordered table (see `quorate table create --help`) are sorted by their bytes.
 /// Those of any other table are in hash order, which is stable but not alphabetical. Keys that are written concurrently
 /// may be missing. The exit code is 4 if there are no keys.
+///
+/// A key with a tab or a line break is quoted as in Bash, also in a pipe. Use --json to process arbitrary keys.
 #[derive(Debug, Args)]
 pub(crate) struct KeysArgs {
     /// List only keys with this prefix. Unless the table is ordered, all of its keys are still scanned.
@@ -35,6 +37,8 @@ pub(crate) struct KeysArgs {
 ///
 /// Prints one line per value: the key, the sort key and the value, separated by tabs. For a table whose name ends in
 /// .cas, the revision precedes the value. JSON lines have the format of `quorate import`.
+///
+/// A field with a tab or a line break is quoted as in Bash, also in a pipe. Use --json to process arbitrary data.
 ///
 /// The keys are in the order of `quorate keys`, and the items of a key in sort-key order. A scan is not a snapshot. The
 /// exit code is 3 if an item has siblings, and 4 if there are no items. If there are more results, the cursor for
@@ -79,6 +83,10 @@ pub(super) struct BoundsArgs {
 impl BoundsArgs {
     /// Decodes and checks the bounds. Returns a reader for the keys that start with `prefix`.
     pub(super) fn validate(&self, prefix: &str) -> Result<PageReader, UsageError> {
+        if self.base64 && prefix.is_empty() && self.from.is_none() && self.until.is_none() {
+            let remedy = "it decodes only a prefix, --from or --until; for binary results, use --json";
+            return Err(UsageError::for_argument("--base64", &remedy));
+        }
         let bytes = |argument: &str, text: &str| match self.base64 {
             true => from_base64(text).ok_or_else(|| invalid_base64(argument, text)),
             false => Ok(Bytes::from(text.to_owned())),
@@ -155,7 +163,7 @@ impl PageReader {
     /// Prints the cursor if there are more results, and returns whether anything was found.
     pub(super) async fn finish(self, client: &Client) -> CommandOutcome {
         if let Some(next) = &self.scan.after {
-            output::print_stderr(&format!("more results: continue with --after {next}"));
+            output::print_cursor(next);
         }
         if self.count > 0 {
             return CommandOutcome::Success;
@@ -192,7 +200,7 @@ pub(crate) fn items(args: &ScanArgs, connector: &Connector) -> anyhow::Result<Co
                     let address = Address::new(args.bounds.table.as_bytes().clone(), key, sort)?;
                     text.extend(jsonl::encode_lines_with_revision(&address, &versions, versions.revision())?.bytes());
                 } else {
-                    text.extend(format_values(&[&key[..], b"\t", &sort[..]].concat(), &versions));
+                    text.extend(format_values(&[&key, &sort], &versions));
                 }
             }
             output::print_data(&text)?;

@@ -100,8 +100,8 @@ fn change(
         output::print_json(&output::write_result_json(&written, &roster))?;
     } else {
         output::print(output::write_result_text(verb, &written, &roster).as_bytes())?;
-        args.write.report_context(&written.context);
     }
+    args.write.report_context(&written.context);
     Ok(CommandOutcome::Success)
 }
 
@@ -121,7 +121,7 @@ fn list(args: &SetListArgs, connector: &Connector) -> anyhow::Result<CommandOutc
     })?;
     output::print_lines(found.iter().map(|(value, _)| value), args.json.then_some("value"))?;
     if let Some((_, last)) = found.last().filter(|_| more) {
-        output::print_stderr(&format!("more results: continue with --after {last}"));
+        output::print_cursor(last);
     }
     Ok(if found.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }

@@ -14,6 +14,7 @@ use quorate_protocol::ring::{Layout, Member, Roster};
 use quorate_protocol::types::{HostPort, NodeId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use quorate_report::condition::NodeCondition;
+use quorate_report::escape::escape_line;
 use quorate_report::findings::{
     Finding, Observation, Placement, Severity, expiring_credentials, findings, groups, zone_losses,
 };
@@ -342,7 +343,7 @@ fn header_lines(view: &ViewReply, members: &[MemberStatus], width: Option<usize>
 fn wrap(text: &str, width: Option<usize>) -> Vec<String> {
     let limit = width.unwrap_or(usize::MAX);
     let mut lines: Vec<String> = Vec::new();
-    for word in text.split(' ') {
+    for word in escape_line(text.as_bytes()).split(' ') {
         match lines.last_mut() {
             Some(line) if line.chars().count() + 1 + word.chars().count() <= limit => {
                 line.extend([" ", word]);

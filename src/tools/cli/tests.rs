@@ -11,6 +11,8 @@ use quorate_protocol::wire::FailureCode;
 use tokio::runtime::Runtime;
 
 use super::*;
+use crate::input_format::Compression;
+use crate::input_format::tests::compress;
 
 #[test]
 fn clap_definitions_are_consistent() {
@@ -112,6 +114,11 @@ fn invalid_arguments_are_rejected_with_a_remedy() {
         ("range k --limit 1001", "1..=1000"),
         ("set list k --limit 0", "1.."),
         ("row get k --limit 0", "1.."),
+        ("row get k --versions 0", "1.."),
+        ("watch --base64", "--prefix"),
+        ("put k v --context =", "invalid length"),
+        ("put k v --expires-at 2030-01-31T12:00:00", "with a zone"),
+        ("row put k f:c=v --time 2030-01-31T12:00:00", "with a zone"),
         ("range k --after %", "invalid cursor"),
         ("range k --prefix a --from b", "cannot be used with"),
         ("watch --cursor AQE", "invalid cursor"),
@@ -192,7 +199,7 @@ impl TestCluster {
         self.dir.path().join(name)
     }
 
-    fn write(&self, name: &str, text: &str) -> String {
+    fn write(&self, name: &str, text: impl AsRef<[u8]>) -> String {
         fs::write(self.path(name), text).unwrap();
         self.path(name).display().to_string()
     }
@@ -303,7 +310,7 @@ fn import_of_an_export_restores_all_items_and_siblings() {
     }
     let exported = cluster.export();
     assert_eq!(exported.len(), 4, "{exported:?}");
-    let file = cluster.write("in.jsonl", &(exported.join("\n") + "\n"));
+    let file = cluster.write("in.jsonl", exported.join("\n") + "\n");
     // Clear the nodes to simulate a new cluster with the same CA.
     for node in &cluster.fake.nodes {
         node.items.lock().unwrap().clear();
@@ -369,10 +376,70 @@ fn import_reports_bad_lines_and_stores_the_rest() {
 }
 
 #[test]
+fn export_that_was_saved_on_windows_and_compressed_imports_the_same_items() {
+    let cluster = TestCluster::new();
+    cluster.quorate("put a 1");
+    cluster.quorate("put b 2 --sort x");
+    let expected = values(&cluster.export());
+    let text = fs::read_to_string(cluster.path("export.jsonl")).unwrap();
+    let text = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));
+    for compression in [Compression::None, Compression::Gzip, Compression::Zstd] {
+        cluster.fake.nodes.iter().for_each(|node| node.items.lock().unwrap().clear());
+        let file = cluster.write("in", compress(text.as_bytes(), compression));
+        assert_eq!(cluster.quorate(&format!("import {file}")), CommandOutcome::Success, "{compression:?}");
+        assert_eq!(values(&cluster.export()), expected, "{compression:?}");
+    }
+}
+
+#[test]
+fn compressed_import_resumes_after_its_last_finished_line() {
+    let cluster = TestCluster::new();
+    let text = b"{\"key\":\"a\",\"value\":\"1\"}\nnonsense\n{\"key\":\"b\",\"value\":\"2\"}\n";
+    let file = cluster.write("in.gz", compress(text, Compression::Gzip));
+    assert_eq!(cluster.quorate(&format!("import {file} --max-errors 1")), CommandOutcome::Failed);
+    cluster.quorate("delete a");
+    assert_eq!(cluster.quorate(&format!("import {file}")), CommandOutcome::Failed);
+    assert_eq!(values(&cluster.export()), [("b".to_owned(), "2".to_owned())]);
+}
+
+#[test]
+fn import_of_an_unreadable_format_names_the_cause_and_stores_nothing() {
+    let cluster = TestCluster::new();
+    let text = "{\"key\":\"a\",\"value\":\"1\"}\n".repeat(100);
+    let utf_16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let gzip = compress(text.as_bytes(), Compression::Gzip);
+    for (content, cause) in [
+        (&b"\xfd7zXZ\0"[..], "compressed with xz"),
+        (&utf_16, "UTF-16"),
+        (&compress(&utf_16, Compression::Zstd), "UTF-16"),
+        (&gzip[..gzip.len() - 9], "truncated"),
+    ] {
+        let (_, error) = cluster.try_quorate(&format!("import {}", cluster.write("in", content))).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+    assert_eq!(cluster.export(), [""; 0]);
+}
+
+#[test]
+fn flags_that_would_be_ignored_are_usage_errors() {
+    let cluster = TestCluster::new();
+    for (line, flag) in [
+        ("keys --base64", "--base64"),
+        ("row get k family --prefix", "--prefix"),
+        ("probe 127.0.0.1:1", "--profile"),
+        ("dev remove n1", "--profile"),
+        ("bench run --api http --region x", "--region"),
+        ("cluster create n1=127.0.0.1:1 --zone n1=", "--zone"),
+    ] {
+        assert!(matches!(cluster.try_quorate(line), Err((2, message)) if message.starts_with(flag)), "{line}");
+    }
+}
+
+#[test]
 fn repeated_exports_list_items_in_the_same_order() {
     let cluster = TestCluster::new();
     let lines: Vec<String> = (0..500).map(|n| format!("{{\"key\":\"key {n}\",\"value\":\"{n}\"}}")).collect();
-    let file = cluster.write("in.jsonl", &lines.join("\n"));
+    let file = cluster.write("in.jsonl", lines.join("\n"));
     assert_eq!(cluster.quorate(&format!("import {file} --in-flight 32")), CommandOutcome::Success);
     let first = cluster.export();
     assert_eq!(first.len(), 500);
@@ -454,7 +521,7 @@ fn cluster_create_succeeds_with_an_unverified_node_only_if_the_cluster_existed()
 fn explicit_admin_flags_override_an_admin_profile() {
     let cluster = TestCluster::new();
     let profile = fs::read_to_string(cluster.path("client.toml")).unwrap();
-    cluster.write("client.toml", &profile.replace("app.", "admin."));
+    cluster.write("client.toml", profile.replace("app.", "admin."));
     for flags in ["--admin missing", "--admin-dir missing", "--certificate missing --key missing --ca missing"] {
         let (_, text) = cluster.try_quorate(&format!("cluster pause --timeout 300ms {flags}")).unwrap_err();
         assert!(text.contains("cannot load an administrator certificate") && text.contains("missing"), "{text}");

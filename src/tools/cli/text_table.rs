@@ -9,7 +9,7 @@
 //! Lines are never wrapped, because a wrapped table is unreadable.
 
 pub(super) use quorate_report::cell::{TableCell, TableColumn};
-use quorate_report::escape::escape_output;
+use quorate_report::escape::escape_line;
 
 use super::output::{Colors, TextStyle};
 
@@ -30,7 +30,7 @@ impl TextTable {
     pub(super) fn new(columns: &[TableColumn], mut rows: Vec<Vec<TableCell>>) -> Self {
         // A cell must not forge a row, and its width is that of the escaped text.
         for cell in rows.iter_mut().flatten() {
-            cell.text = escape_output(cell.text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t");
+            cell.text = escape_line(cell.text.as_bytes());
         }
         Self { columns: columns.to_vec(), rows }
     }

@@ -10,9 +10,9 @@ use serde_json::json;
 use super::address::AddressArgs;
 use super::connection::Connector;
 use super::exit_code::{CommandOutcome, UsageError};
-use super::output;
 use super::put::parse_ttl;
 use super::request::{parse_timeout, replica_count_parser};
+use super::{output, timestamp};
 
 /// Change or remove the expiry of an item or a record.
 ///
@@ -41,8 +41,8 @@ pub(super) struct ExpiryArgs {
     /// Time to live, such as 90s, 1h or 30d; at most ten years. "never" also overrides the table's TTL.
     #[arg(long, value_name = "TIME|never", value_parser = parse_ttl_or_never)]
     ttl: Option<Ttl>,
-    /// Expiry time in UTC, such as 2030-01-31T12:00:00Z, or "never".
-    #[arg(long, value_name = "TIME|never", conflicts_with = "ttl")]
+    /// Expiry time, such as 2030-01-31T12:00:00Z or 2030-01-31T13:00:00+01:00, or "never".
+    #[arg(long, value_name = "TIME|never", conflicts_with = "ttl", value_parser = parse_time_or_never)]
     expires_at: Option<Ttl>,
 }
 
@@ -54,6 +54,13 @@ impl ExpiryArgs {
 
 fn parse_ttl_or_never(text: &str) -> Result<Ttl, String> {
     if text == "never" { Ok(Ttl::Forever) } else { parse_ttl(text).map(Ttl::For) }
+}
+
+fn parse_time_or_never(text: &str) -> Result<Ttl, String> {
+    if text == "never" {
+        return Ok(Ttl::Forever);
+    }
+    timestamp::parse_wall_time(text).map(Ttl::Until).map_err(|error| format!("{error}, or never"))
 }
 
 /// Runs `quorate touch`.

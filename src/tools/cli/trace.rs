@@ -6,6 +6,7 @@ use anyhow::bail;
 use clap::Args;
 use quorate_protocol::types::plural;
 use quorate_protocol::wire::{Gathered, RequestTrace, TRACES_MAX, TraceFilter, TraceQuery};
+use quorate_report::escape::escape_line;
 use quorate_report::requests::{
     CAUSE_COLUMNS, NOT_FOUND, TRACE_COLUMNS, WaterfallRow, cause_rows, parse_id, slowest, trace_facts, trace_json,
     trace_row, waterfall,
@@ -29,7 +30,7 @@ const BAR_WIDTH: usize = 40;
 pub(crate) struct TraceArgs {
     /// The ID from a response (x-amzn-RequestId, x-amz-request-id or Quorate-Request-Id) or from the log, or the ID of
     /// a W3C trace.
-    #[arg(value_parser = parse_id, conflicts_with_all = ["slow", "failed"])]
+    #[arg(value_parser = parse_id, conflicts_with_all = ["slow", "failed", "limit"])]
     id: Option<TraceFilter>,
     /// List only slow requests.
     #[arg(long, conflicts_with = "failed")]
@@ -90,7 +91,7 @@ pub(crate) fn run(args: &TraceArgs, connector: &Connector) -> anyhow::Result<Com
 fn describe(trace: &RequestTrace) -> String {
     let mut text = String::new();
     for (name, value) in trace_facts(trace) {
-        writeln!(text, "{name:<12}{}", output::render(value.as_bytes()).replace('\n', "\\n")).unwrap_or_default();
+        writeln!(text, "{name:<12}{}", escape_line(value.as_bytes())).unwrap_or_default();
     }
     let row = |row: WaterfallRow| {
         let style = if row.is_cause { TextStyle::Bad } else { TextStyle::Dim };

@@ -51,7 +51,7 @@ pub(crate) struct WatchArgs {
     #[arg(long, default_value = "", value_name = "KEY", hide_default_value = true, allow_hyphen_values = true)]
     prefix: String,
     /// Decode --prefix from base64, for binary keys.
-    #[arg(long)]
+    #[arg(long, requires = "prefix")]
     base64: bool,
     /// Also print the items that exist. Has no effect when resuming from a cursor.
     #[arg(long)]

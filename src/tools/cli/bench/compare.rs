@@ -13,6 +13,7 @@ use quorate_bench::report::{Report, RunReport};
 use quorate_bench::store::Store;
 use quorate_client::REQUEST_TIMEOUT;
 use quorate_protocol::types::plural;
+use quorate_report::escape::escape_line;
 
 use super::super::connection::block_on;
 use super::super::exit_code::{CommandOutcome, UsageError};
@@ -154,7 +155,7 @@ fn render(comparison: &Comparison) -> String {
     }
     let mut line = |text: String| writeln!(out, "{text}").expect("writing to a String cannot fail");
     for warning in &comparison.warnings {
-        line(format!("note: {warning}"));
+        line(format!("note: {}", escape_line(warning.as_bytes())));
     }
     let count = |verdict| comparison.count(verdict);
     let better = count(Verdict::Better);
@@ -167,6 +168,7 @@ fn render(comparison: &Comparison) -> String {
 
 fn render_case(case: &RunComparison) -> String {
     let RunComparison { name, repetitions: (first, second), metrics: lines, warnings } = case;
+    let name = escape_line(name.as_bytes());
     let mut out = paint(TextStyle::Bold, &format!("{name} ({} and {})", plural(first, "run"), plural(second, "run")));
     out.push('\n');
     let header = ["", "", "before", "after", "change", ""].map(str::to_owned).to_vec();
@@ -177,7 +179,7 @@ fn render_case(case: &RunComparison) -> String {
         out.push('\n');
     }
     for warning in warnings {
-        writeln!(out, "  note: {warning}").expect("writing to a String cannot fail");
+        writeln!(out, "  note: {}", escape_line(warning.as_bytes())).expect("writing to a String cannot fail");
     }
     out
 }

@@ -99,6 +99,9 @@ impl TargetArgs {
         if api == Api::Native && (!self.endpoint.is_empty() || self.ca.is_some() || self.region.is_some()) {
             return Err(UsageError::for_argument("--api", &"--endpoint, --ca and --region need http, dynamodb or s3"));
         }
+        if api == Api::Http && self.region.is_some() {
+            return Err(UsageError::for_argument("--region", &"this flag needs --api dynamodb or s3"));
+        }
         if self.local { Ok(()) } else { self.cluster.reject_if_set() }
     }
 
@@ -157,7 +160,11 @@ impl TargetArgs {
                 region: region.unwrap_or_else(|| "us-east-1".to_owned()),
             })
         };
-        let token = variable("QUORATE_TOKEN");
+        // Without a token, the requests would be anonymous or have the identity of the profile.
+        let token = std::env::var_os("QUORATE_TOKEN").map(|token| token.to_string_lossy().into_owned());
+        if api == Api::Http && token.as_ref().is_some_and(String::is_empty) {
+            return Err(UsageError("QUORATE_TOKEN is empty; set it to a token, or unset it".to_owned()).into());
+        }
         let mut ca = self.ca.clone();
         let mut client_certificate = None;
         let urls = match api {

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Context;
 use quorate_pki::authority::{Authority, CERTIFICATE_FILE, LeafFiles};
 use quorate_pki::revocation::CRL_FILE;
-use quorate_pki::{CertTime, CredentialFiles, Credentials, Leaf, pem};
+use quorate_pki::{CertTime, CredentialFiles, Credentials, Leaf, pem, text};
 
 pub(super) fn load_ca(dir: &Path) -> anyhow::Result<Authority> {
     Authority::load(dir)
@@ -36,7 +36,10 @@ pub(crate) fn copy(dir: &Path, name: &str, target: &Path, copy_name: &str, now: 
     let files = CredentialFiles::named(dir, name);
     // This also refuses the CA's own key, because its certificate has no role.
     Credentials::load_at(&files, now)?;
-    let read = |path: &Path| fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()));
+    let read = |path: &Path| {
+        let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        anyhow::Ok(text::decode_lossy(&bytes).into_owned())
+    };
     pem::replace_pair((&copies.certificate, &read(&files.certificate)?), (&copies.key, &read(&files.key)?))?;
     pem::replace(&target.join(CERTIFICATE_FILE), &read(&files.ca)?)?;
     if fs::exists(dir.join(CRL_FILE))? {

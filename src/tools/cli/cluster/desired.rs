@@ -29,8 +29,8 @@ pub(crate) struct DesiredChange {
     /// Set a member's relative share of the data. May be repeated.
     #[arg(long = "weight", value_name = "NAME=N")]
     pub(super) weights: Vec<NameValue<u32>>,
-    /// Set a member's failure zone, such as a rack or site. May be repeated.
-    #[arg(long = "zone", value_name = "NAME=ZONE")]
+    /// Set a member's failure zone, such as a rack or site. NAME= removes the zone. May be repeated.
+    #[arg(long = "zone", value_name = "NAME=ZONE", value_parser = super::name_value::parse_zone)]
     pub(super) zones: Vec<NameValue<String>>,
     /// Set a member's control address to the one that it advertises. Needed only if it has moved and reaches neither
     /// a member nor a seed. No data moves. May be repeated.

@@ -11,7 +11,7 @@ use quorate_protocol::ring::{KeyHash, Layout, Member, partition_of};
 use quorate_protocol::types::{
     Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE, PARTS_TABLE, PartitionId,
 };
-use quorate_report::escape::escape_bytes;
+use quorate_report::escape::escape_line;
 use quorate_report::member_report::MemberReport;
 use quorate_report::progress::rebuilt_nodes;
 use serde_json::{Value as Json, json};
@@ -169,7 +169,7 @@ impl Losses {
 
     /// Returns the description of an item, and the JSON fields with its names.
     fn describe(&self, address: &Address) -> (String, Json) {
-        let quote = |bytes: &[u8]| format!("\"{}\"", escape_bytes(bytes).replace('\n', "\\n"));
+        let quote = |bytes: &[u8]| format!("\"{}\"", escape_line(bytes));
         if let Some(AffectedObject { bucket, name, upload, version }) = self.objects.get(address) {
             let upload = upload.map(|id| format!("{id:032x}"));
             let version = version.map(|id| id.to_string());

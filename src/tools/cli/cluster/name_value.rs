@@ -22,3 +22,11 @@ impl<T: FromStr<Err: ToString>> FromStr for NameValue<T> {
 pub(super) fn last_value<'a, T>(pairs: &'a [NameValue<T>], name: &str) -> Option<&'a T> {
     pairs.iter().rev().find(|pairs| pairs.name == name).map(|pairs| &pairs.value)
 }
+
+/// Parses `NAME=ZONE`. Plans and findings show the zone within their lines.
+pub(super) fn parse_zone(text: &str) -> Result<NameValue<String>, String> {
+    if text.contains(char::is_control) {
+        return Err("a zone cannot contain a line break or another control character".to_owned());
+    }
+    text.parse()
+}

@@ -6,14 +6,13 @@
 //!   AWSDynamoDB/ID/manifest-*.md5          the MD5 of each manifest, in base64
 //!   AWSDynamoDB/ID/data/NAME.json.gz       one line per item: {"Item": {...}}
 //! ```
+//!
+//! The reader also takes data files that are uncompressed or in zstd, and all files as Windows text.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 
 use anyhow::{Context as _, bail, ensure};
-use bytes::buf::Writer;
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use flate2::write::MultiGzDecoder;
+use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::stream::{self, LocalBoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _, future};
 use md5::{Digest as _, Md5};
@@ -22,10 +21,12 @@ use quorate_backup::{FileContent, Location, Storage};
 use quorate_dynamodb::key::{EncodedKey, KeySchema};
 use quorate_dynamodb::value::{Item, ItemParameter, decode_request};
 use quorate_pki::files::FileAccess;
+use quorate_pki::text;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use crate::backup::print_warning;
+use crate::input_format::{Compression, Decompressor, normalize_line, require_text};
 use crate::output;
 use crate::progress_bar::ProgressReporter;
 
@@ -87,17 +88,21 @@ impl FileStore {
         self.write(&format!("{stem}.json"), content.into()).await
     }
 
-    /// Reads `STEM.json` and verifies its checksum.
-    async fn read_manifest(&self, stem: &str) -> anyhow::Result<Bytes> {
+    /// Reads `STEM.json` and verifies its checksum, which may be from before a conversion to Windows text.
+    async fn read_manifest(&self, stem: &str) -> anyhow::Result<String> {
         let name = self.name(stem);
         let content = self.read(&format!("{stem}.json")).await?;
         let content = content.with_context(|| format!("{name}.json is missing, so this is not a finished export"))?;
+        let text = text::decode(&content).with_context(|| format!("cannot read {name}.json"))?.replace("\r\n", "\n");
         // AWS's manual has both extensions.
         for extension in ["md5", "checksum"] {
             if let Some(checksum) = self.read(&format!("{stem}.{extension}")).await? {
-                let is_intact = checksum.trim_ascii() == output::base64(&Md5::digest(&content)).as_bytes();
+                let checksum = text::decode_lossy(&checksum);
+                let is_intact = [&content[..], text.as_bytes()]
+                    .iter()
+                    .any(|form| checksum.trim() == output::base64(&Md5::digest(form)));
                 ensure!(is_intact, "{name}.json does not match {name}.{extension}; one was truncated or altered");
-                return Ok(content);
+                return Ok(text);
             }
         }
         bail!("{name}.md5 is missing; copy all files of the export")
@@ -147,7 +152,7 @@ impl<'a> Export<'a> {
         };
         let summary_name = store.name(&format!("{directory}{SUMMARY}.json"));
         let summary = store.read_manifest(&format!("{directory}{SUMMARY}")).await?;
-        let summary: Json = serde_json::from_slice(&summary).with_context(|| format!("invalid {summary_name}"))?;
+        let summary: Json = serde_json::from_str(&summary).with_context(|| format!("invalid {summary_name}"))?;
         for (field, supported) in [("outputFormat", "DYNAMODB_JSON"), ("exportType", "FULL_EXPORT")] {
             if let Some(found) = summary.get(field).filter(|found| *found != supported) {
                 bail!("{summary_name}: the {field} {found} is not supported; export the table again with {supported}");
@@ -157,9 +162,9 @@ impl<'a> Export<'a> {
         let list = store.read_manifest(&format!("{directory}{FILE_LIST}")).await?;
         let mut files = Vec::new();
         let mut names = BTreeSet::new();
-        for (number, line) in (1_u64..).zip(list.split_inclusive(|byte| *byte == b'\n')) {
+        for (number, line) in (1_u64..).zip(list.lines()).filter(|(_, line)| !line.trim().is_empty()) {
             let place = format!("{list_name}, line {number}");
-            let file: DataFile = serde_json::from_slice(line).with_context(|| place.clone())?;
+            let file: DataFile = serde_json::from_str(line).with_context(|| place.clone())?;
             let key = &file.key;
             let name = file.name().with_context(|| format!("{place}: {key} is not in the export's data directory"))?;
             ensure!(names.insert(name.to_owned()), "{place}: {name} is listed twice");
@@ -225,18 +230,19 @@ pub(super) struct Line {
 }
 
 impl Line {
-    fn parse(number: u64, text: &[u8], schema: &KeySchema) -> anyhow::Result<Self> {
+    fn parse(number: u64, line: &[u8], schema: &KeySchema) -> anyhow::Result<Self> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase", deny_unknown_fields)]
         struct Fields {
             item: ItemParameter,
         }
-        let item = decode_request::<Fields>(text).context("not a valid item of at most 400 KB")?.item.0;
+        let text = text::decode(line)?;
+        let item = decode_request::<Fields>(text.as_bytes()).context("not a valid item of at most 400 KB")?.item.0;
         let key = schema.encode_item_key(&item).with_context(|| {
             let keys: Vec<_> = schema.attributes().map(|key| format!("{} ({})", key.name, key.kind)).collect();
             format!("the item does not fit the table's key, which is {}", keys.join(" and "))
         })?;
-        Ok(Self { number, text: str::from_utf8(text)?.to_owned(), item, key })
+        Ok(Self { number, text: text.into_owned(), item, key })
     }
 }
 
@@ -252,9 +258,11 @@ struct DataReader<'a> {
     md5: Md5,
     /// The bytes that were read but not yet decompressed.
     input: Bytes,
-    decoder: MultiGzDecoder<Writer<BytesMut>>,
+    decompressor: Decompressor,
     is_decompressed: bool,
     lines: u64,
+    /// The number of lines so far that are not blank.
+    items: u64,
 }
 
 impl<'a> DataReader<'a> {
@@ -275,10 +283,11 @@ impl<'a> DataReader<'a> {
             offset: 0,
             md5: Md5::new(),
             input: Bytes::new(),
-            decoder: MultiGzDecoder::new(BytesMut::new().writer()),
-            // An empty file has no gzip header.
-            is_decompressed: size == 0,
+            // The first read replaces it.
+            decompressor: Decompressor::new(Compression::None)?,
+            is_decompressed: false,
             lines: 0,
+            items: 0,
         })
     }
 
@@ -291,18 +300,27 @@ impl<'a> DataReader<'a> {
             let number = self.lines + 1;
             let place = || format!("{file}, line {number}");
             let Some(text) = self.next_line().await.with_context(place)? else { break };
-            ensure!(number <= expected, "{}: the file has more than the {expected} lines in the manifest", place());
+            self.lines = number;
+            if number == 1 {
+                require_text(&text).with_context(place)?;
+            }
+            let mut text = Vec::from(text);
+            normalize_line(&mut text);
+            if text.trim_ascii().is_empty() {
+                continue;
+            }
+            ensure!(self.items < expected, "{}: the file has more than the {expected} items in the manifest", place());
             lines.push(Line::parse(number, &text, schema).with_context(place)?);
             bytes += text.len();
-            self.lines = number;
+            self.items += 1;
         }
         if !lines.is_empty() {
-            return Ok(Some((Batch { file, lines, end: self.start.saturating_add(self.lines) }, self)));
+            return Ok(Some((Batch { file, lines, end: self.start.saturating_add(self.items) }, self)));
         }
         let found = self.lines;
         ensure!(
-            found == expected,
-            "{file}, line {}: the file ends, but the manifest lists {expected} lines",
+            self.items == expected,
+            "{file}, line {}: the file ends, but the manifest lists {expected} items",
             found + 1
         );
         let is_intact = output::base64(&self.md5.finalize()) == self.file.md5_checksum;
@@ -313,7 +331,7 @@ impl<'a> DataReader<'a> {
     async fn next_line(&mut self) -> anyhow::Result<Option<BytesMut>> {
         let mut searched = 0;
         loop {
-            let text = self.decoder.get_mut().get_mut();
+            let text = self.decompressor.text();
             if let Some(position) = text[searched..].iter().position(|byte| *byte == b'\n') {
                 return Ok(Some(text.split_to(searched + position + 1)));
             }
@@ -326,12 +344,14 @@ impl<'a> DataReader<'a> {
                 let end = self.size.min(self.offset + READ_BYTES);
                 self.input = self.store.storage.read_range(self.path.as_ref(), self.offset..end).await?;
                 self.md5.update(&self.input);
+                if self.offset == 0 {
+                    self.decompressor = Decompressor::new(Compression::detect(&self.input)?)?;
+                }
                 self.offset = end;
             }
-            // One call produces at most 32 KiB.
             let result = match self.input.is_empty() {
-                true => self.decoder.try_finish().map(|()| self.is_decompressed = true),
-                false => self.decoder.write(&self.input).map(|consumed| self.input.advance(consumed)),
+                true => self.decompressor.finish().map(|()| self.is_decompressed = true),
+                false => self.decompressor.write(&self.input).map(|consumed| self.input.advance(consumed)),
             };
             result.context("the file is truncated or corrupt from here on")?;
         }

@@ -31,7 +31,7 @@ fn newline_is_appended_only_on_a_terminal() {
 fn each_sibling_has_a_header_with_dot_and_time() {
     let output = String::from_utf8(format_values(&[value("a", 1), value("b\n", 2)], false)).unwrap();
     let expected = "--- version 1 of 2, dot 0000000000000001:1, written 1970-01-01T00:00:00.000Z\na\n\
-                    --- version 2 of 2, dot 0000000000000001:2, written 1970-01-01T00:00:00.000Z\nb\n";
+                    --- version 2 of 2, dot 0000000000000001:2, written 1970-01-01T00:00:00.000Z\n$'b\\n'\n";
     assert_eq!(output, expected);
 }
 

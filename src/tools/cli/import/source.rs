@@ -10,6 +10,7 @@ use bytes::Bytes;
 use quorate_protocol::types::limits::MERGED_VERSIONS_MAX;
 use quorate_protocol::types::{Address, Hlc, TableName, WriteId};
 
+use crate::input_format::normalize_line;
 use crate::jsonl::envelope::{LINE_BYTES_MAX, is_envelope_line};
 use crate::jsonl::{ImportExpiry, ItemLine};
 
@@ -168,6 +169,7 @@ impl<R: BufRead> ImportReader<R> {
                 let reason = format!("the line exceeds the maximum length of {LINE_BYTES_MAX} bytes");
                 return Ok(Some(ParsedLine::Invalid { line, reason }));
             }
+            normalize_line(&mut text);
             if is_envelope_line(&text) || text.trim_ascii().is_empty() {
                 return Ok(Some(ParsedLine::Blank(line)));
             }

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The trailer has the number of item lines and the XXH3-128 of all bytes before it. Input with a header must end with
-//! a matching trailer. Input with neither is a plain list of items.
+//! a matching trailer. Input with neither is a plain list of items. The hash covers the lines as an export writes them,
+//! so it survives a conversion to Windows text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, Read as _, Write};
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::cluster::ConflictPolicyArg;
+use crate::input_format::{normalize_line, require_text};
 
 /// The maximum length in bytes of a line in an import file. It fits the largest value with every byte escaped as
 /// `\u0000`.
@@ -123,9 +125,16 @@ pub(crate) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
     let mut lines = 0;
     let mut is_line_start = true;
     let mut used_tables = BTreeSet::new();
-    while (&mut input).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut chunk)? > 0 {
-        ensure!(!has_trailer, "unexpected data after the end of the export; import each export separately");
-        if is_line_start && is_envelope_line(&chunk) {
+    let unreadable = "the input is unreadable, truncated or corrupt; copy it again";
+    while (&mut input).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut chunk).context(unreadable)? > 0 {
+        if header.is_none() && lines == 0 {
+            require_text(&chunk)?;
+        }
+        normalize_line(&mut chunk);
+        if has_trailer {
+            let is_blank = chunk.trim_ascii().is_empty();
+            ensure!(is_blank, "unexpected data after the end of the export; import each export separately");
+        } else if is_line_start && is_envelope_line(&chunk) {
             let line = serde_json::from_slice(&chunk);
             match line.map_err(|error| anyhow!("invalid export header or trailer ({error}); {REMEDY}"))? {
                 EnvelopeLine::Header { format, tables } => {

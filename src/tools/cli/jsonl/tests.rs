@@ -27,6 +27,7 @@ fn invalid_lines_are_rejected_with_a_reason() {
     for (text, words) in [
         ("nonsense", "column"),
         ("[]", "expected"),
+        ("[", "one JSON object per line"),
         (r#"{"value":"v"}"#, r#"missing field "key""#),
         (r#"{"key":"k"}"#, r#"missing field "value""#),
         (r#"{"key":"k","value":"v","vlaue":"w"}"#, "unknown field `vlaue`"),

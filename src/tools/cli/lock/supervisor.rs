@@ -91,7 +91,7 @@ impl Supervisor {
         let child = match Command::new(program).args(arguments).spawn() {
             Ok(child) => Pid::from_child(&child),
             Err(error) => {
-                output::print_stderr(&format!("error: cannot run {}: {error}", program.display()));
+                output::print_error(&anyhow::anyhow!("cannot run {}: {error}", program.display()));
                 return Ok(CommandOutcome::Exited(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }));
             }
         };

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_protocol::wire::{Gathered, HotKeys};
+use quorate_report::escape::escape_line;
 use quorate_report::requests::{KEY_COLUMNS, NO_HOT_KEY, PARTITION_COLUMNS, hot_keys_json, key_row, partition_row};
 
 use super::terminal::{Terminal, TerminalEvent};
@@ -62,7 +63,7 @@ fn render(Gathered { result: hot, warnings }: &Gathered<HotKeys>, width: Option<
     let colors = Colors::for_stdout();
     let title = format!("Busiest keys of the last {} s, estimated from 1 in 16 requests", hot.window.as_secs());
     let mut lines = vec![colors.paint(TextStyle::Bold, &title)];
-    lines.extend(warnings.iter().map(|warning| colors.paint(TextStyle::Warn, &output::render(warning.as_bytes()))));
+    lines.extend(warnings.iter().map(|warning| colors.paint(TextStyle::Warn, &escape_line(warning.as_bytes()))));
     if hot.keys.is_empty() {
         lines.push(NO_HOT_KEY.to_owned());
     } else {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use quorate_client::WatchCursor;
 use quorate_pki::files::{self, FileAccess};
+use quorate_pki::text;
 
 use crate::exit_code::UsageError;
 use crate::output;
@@ -36,7 +37,7 @@ impl CursorFile {
         }
         let mut bytes = Vec::new();
         let cursor = match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
-            Ok(_) => Some(String::from_utf8_lossy(&bytes).trim().parse::<WatchCursor>().map_err(|error| {
+            Ok(_) => Some(text::decode_lossy(&bytes).trim().parse::<WatchCursor>().map_err(|error| {
                 UsageError(format!("cannot use {}: {error}; to start over, remove that file", path.display()))
             })?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,

@@ -5,6 +5,7 @@ endpoint and an access key. With a port, those are of the old S3 server, and the
 """
 
 import base64
+import bz2
 import gzip
 import hashlib
 import json
@@ -13,6 +14,7 @@ import re
 import subprocess
 import sys
 import tempfile
+from compression import zstd
 
 import boto3
 
@@ -70,6 +72,9 @@ def check_imports():
         (export_of(*items) / "manifest-files.json", "is a file, but an export"),
         (write_export(data[:-40], 60), r"b.json.gz, line \d+: the file is truncated"),
         (write_export(data, 60, {"md5Checksum": md5(b"")}), "b.json.gz, lines 1 to 60: .*md5Checksum"),
+        (write_export(zstd.compress(lines(*items))[:-4], 60), r"b.json.gz, line \d+: the file is truncated"),
+        (write_export(bz2.compress(lines(*items)), 60), "b.json.gz, line 1: .*compressed with bzip2"),
+        (write_export(gzip.compress(lines(*items).decode().encode("utf-16")), 60), "b.json.gz, line 1: .*UTF-16"),
         (write_export(data, 61), "b.json.gz, line 61: the file ends"),
         (write_export(data, 59), "b.json.gz, line 60: the file has more"),
         (write_export(gzip.compress(b" " * 2**26) * 100, 1), "b.json.gz, line 1: the line exceeds 32 MiB"),
@@ -89,6 +94,13 @@ def check_imports():
     assert client.scan(TableName="things")["Count"] == 0
 
     expect(write_export(gzip.compress(lines(*items[:9])) + gzip.compress(lines(*items[9:])), 60), 0, "60 equal")
+    windows = lambda text: b"\xef\xbb\xbf" + text.replace(b"\n", b"\r\n")
+    text = windows(lines(*items) + b"\n")
+    for data in text, gzip.compress(text), zstd.compress(text[:99]) + zstd.compress(text[99:]):
+        directory = write_export(data, 60)
+        for manifest in directory.glob("manifest-*"):
+            manifest.write_bytes(windows(manifest.read_bytes()))
+        expect(directory, 0, "60 equal")
     assert client.scan(TableName="things", IndexName="groups")["Count"] == 60
     expect(export_of(item(60), item(61, group={"N": "1"})), 1, "b.json.gz, line 2: .*groups")
     expect(export_of(item(62), item(62, other={"NULL": True})), 6, "b.json.gz, line 2: the table has a different item")
