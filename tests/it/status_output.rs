@@ -246,7 +246,7 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
     assert!(replica(&output, "n5")["error"].is_string(), "{output}");
 
     run(&["key", "inspect", &key, "--node", "n9"]).expect_code(2).expect_stderr(&["n9", "n1, n2, n3, n4, n5"]);
-    run(&["key", "inspect", ""]).expect_code(2).expect_stderr(&["key is empty", "1024"]);
+    run(&["key", "inspect", ""]).expect_code(2).expect_stderr(&["KEY is empty", "give it a value"]);
     run(&["key", "inspect", &"k".repeat(1025)]).expect_code(2).expect_stderr(&["1025 bytes", "1024"]);
     run(&["key", "inspect", &key, "--table", "No"]).expect_code(2).expect_stderr(&["a-z 0-9"]);
     let one = inspect(&cluster, &[&key, "--node", "n1"]);
