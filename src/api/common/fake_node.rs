@@ -233,6 +233,16 @@ impl FakeBackend {
         self.state.lock().unwrap().time = Some(time);
     }
 
+    /// Returns a copy of all items.
+    pub fn items(&self) -> BTreeMap<Address, Siblings> {
+        self.state.lock().unwrap().items.clone()
+    }
+
+    /// Replaces all items.
+    pub fn set_items(&self, items: BTreeMap<Address, Siblings>) {
+        self.state.lock().unwrap().items = items;
+    }
+
     /// Returns the value of the first live version at `address`.
     pub fn value(&self, address: &Address) -> Option<Bytes> {
         let state = self.state.lock().unwrap();

@@ -14,7 +14,7 @@ use axum::http::uri::Authority;
 use quorate_model::objects::{BucketName, NameError, ObjectError, ObjectName};
 
 use crate::error::{S3Error, S3Result, s3_error, to_s3_error};
-use crate::query::percent_decode;
+use crate::query::url_decode;
 use crate::request::S3Request;
 
 /// The remedy for a request that appears to be virtual-hosted, although its host name is not below `s3.domain`.
@@ -45,7 +45,7 @@ pub(super) struct S3Address {
 impl S3Address {
     pub(super) fn parse(domain: Option<&str>, headers: &HeaderMap, path: &str) -> S3Result<Self> {
         let host = host_name(headers)?;
-        let path = percent_decode(path)?;
+        let path = url_decode(path)?;
         let path = path.strip_prefix('/').ok_or_else(|| s3_error!(InvalidURI, "the path must start with a slash"))?;
         let key = |key: &str| (!key.is_empty()).then(|| object_name(key)).transpose();
         if let Some(bucket) = domain.and_then(|domain| host.strip_suffix(domain)?.strip_suffix('.')) {
@@ -140,7 +140,7 @@ mod tests {
     fn only_host_names_below_the_domain_name_a_bucket() {
         for (host, path, expected) in [
             ("mine.s3.example", "/other/x", r#"VirtualHosted Some(mine) Some("other/x")"#),
-            ("My.Own.S3.example.:7490", "//a%20+", r#"VirtualHosted Some(my.own) Some("/a +")"#),
+            ("My.Own.S3.example.:7490", "//a%20+%2B", r#"VirtualHosted Some(my.own) Some("/a  +")"#),
             ("mine.s3.example", "/", "VirtualHosted Some(mine) None"),
             ("s3.example:443", "/other/x", r#"Path Some(other) Some("x")"#),
             ("10.0.0.1:7490", "/other/", "Path Some(other) None"),

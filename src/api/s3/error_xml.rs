@@ -8,13 +8,19 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use quick_xml::escape::partial_escape;
+use quorate_protocol::types::shorten;
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use crate::error::S3Error;
 use crate::xml::{DECLARATION, needs_reference};
 
-/// The maximum number of characters in an element. Messages quote the request, and errors reserve no memory.
-const TEXT_CHARS_MAX: usize = 1200;
+/// The maximum length of an element. Messages quote the request, and errors reserve no memory. The longest key fits.
+const TEXT_BYTES_MAX: usize = 1200;
+
+/// Returns the text of an element of an error, without its middle if it is too long.
+pub(super) fn bounded(text: &str) -> String {
+    shorten(text.to_owned(), TEXT_BYTES_MAX)
+}
 
 /// Builds the response for an error.
 pub(super) fn error_response(error: &S3Error, path: &str, request_id: &str) -> Response {
@@ -45,7 +51,7 @@ fn encode(elements: &[(&str, &str)]) -> String {
     let mut xml = format!("{DECLARATION}<Error>");
     for (name, text) in elements {
         // A client that cannot parse a control character would also miss the error code.
-        let text = format!("{text:.TEXT_CHARS_MAX$}").replace(needs_reference, "?");
+        let text = bounded(text).replace(needs_reference, "?");
         xml.extend(["<", name, ">", &partial_escape(text), "</", name, ">"]);
     }
     xml + "</Error>"

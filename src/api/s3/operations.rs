@@ -79,19 +79,19 @@ macro_rules! operations {
 }
 
 operations! {
-    GetObject: GET Object "", ReadOrPublic, objects::get, READ_PARAMETERS, [ENCRYPTION, READ_TAGS];
-    HeadObject: HEAD Object "", ReadOrPublic, objects::head, READ_PARAMETERS, [ENCRYPTION, READ_TAGS];
-    PutObject: PUT Object "", Write, objects::put, [], [BODY, NEW_OBJECT, CONDITIONS];
+    GetObject: GET Object "", ReadOrPublic, objects::get, READ_PARAMETERS, [READ_CONDITIONS, READ_OPTIONS];
+    HeadObject: HEAD Object "", ReadOrPublic, objects::head, READ_PARAMETERS, [READ_CONDITIONS, READ_OPTIONS];
+    PutObject: PUT Object "", Write, objects::put, [], [BODY, NEW_OBJECT, STORED, CONDITIONS];
     PostObject: POST Bucket "", Write, objects::post,
-        ["redirect", "success_action_redirect", "success_action_status", "tagging"], [BODY, NEW_OBJECT];
-    CopyObject: PUT Copy "", Write, objects::copy, [], [SOURCE, NEW_OBJECT, CONDITIONS, COPY_OPTIONS];
+        ["redirect", "success_action_redirect", "success_action_status", "tagging"], [BODY, NEW_OBJECT, STORED];
+    CopyObject: PUT Copy "", Write, objects::copy, [], [SOURCE, NEW_OBJECT, STORED, CONDITIONS, COPY_OPTIONS];
     DeleteObject: DELETE Object "", Write, objects::delete, ["versionId"], [CONDITIONS];
     DeleteObjects: POST Bucket "delete", Write, objects::delete_many, [], [BODY];
     GetObjectTagging: GET Object "tagging", Read, objects::get_tags, ["versionId"], [];
     PutObjectTagging: PUT Object "tagging", Write, objects::put_tags, ["versionId"], [BODY];
     DeleteObjectTagging: DELETE Object "tagging", Write, objects::delete_tags, ["versionId"], [];
     GetObjectAttributes: GET Object "attributes", Read, objects::attributes,
-        ["versionId"], [&["x-amz-max-parts", "x-amz-object-attributes", "x-amz-part-number-marker"]];
+        ["versionId"], [READ_CONDITIONS, &["x-amz-max-parts", objects::ATTRIBUTES, "x-amz-part-number-marker"]];
 
     ListObjects: GET Bucket "", ReadOrPublic, lists::objects,
         ["delimiter", "encoding-type", "marker", "max-keys", "prefix"], [];
@@ -101,7 +101,7 @@ operations! {
         ["delimiter", "encoding-type", "key-marker", "max-keys", "prefix", "version-id-marker"], [];
 
     CreateMultipartUpload: POST Object "uploads", Write, multipart::create,
-        [], [NEW_OBJECT, &["x-amz-checksum-algorithm", "x-amz-checksum-type"]];
+        [], [NEW_OBJECT, STORED, &["x-amz-checksum-algorithm", "x-amz-checksum-type"]];
     UploadPart: PUT Object "uploadId", Write, multipart::put_part, ["partNumber"], [BODY, ENCRYPTION];
     UploadPartCopy: PUT Copy "uploadId", Write, multipart::copy_part,
         ["partNumber"], [SOURCE, ENCRYPTION, &["x-amz-copy-source-range"]];
@@ -182,11 +182,13 @@ const READ_PARAMETERS: [&str; 8] = [
     "response-expires",
 ];
 
-const BODY: &[&str] = &["x-amz-checksum-", "x-amz-sdk-checksum-algorithm", "x-amz-trailer"];
+const BODY: &[&str] = &["content-md5", "x-amz-checksum-", "x-amz-sdk-checksum-algorithm", "x-amz-trailer"];
 const ACL: &[&str] = &["x-amz-acl"];
 /// The response of an operation that lists this header has it too.
 const ENCRYPTION: &[&str] = &[encryption::HEADER];
-const READ_TAGS: &[&str] = &["x-amz-tagging-directive"];
+const READ_CONDITIONS: &[&str] = &["if-match", "if-modified-since", "if-none-match", "if-unmodified-since"];
+const READ_OPTIONS: &[&str] = &["if-range", "range", "x-amz-tagging-directive", encryption::HEADER];
+const STORED: &[&str] = &objects::STORED_HEADERS;
 const NEW_OBJECT: &[&str] = &["x-amz-acl", "x-amz-meta-", "x-amz-tagging", encryption::HEADER];
 const CONDITIONS: &[&str] = &["if-match", "if-none-match"];
 const SOURCE: &[&str] = &[
@@ -285,7 +287,7 @@ mod tests {
                 Scope::Object => ("/abc/k", None),
                 Scope::Copy => ("/abc/k", Some((COPY_SOURCE, "abc/j"))),
             };
-            let line = format!("{} {path}?{}", operation.method, operation.subresource);
+            let line = format!("{} {path}?{}", operation.method, operation.subresource.replace("Id", "Id=1"));
             assert_eq!(route(&line, headers.as_slice()).unwrap().split(' ').next(), Some(operation.name));
         }
     }
@@ -297,6 +299,9 @@ mod tests {
             ("PUT /abc/k?future", "future"),
             ("PUT /abc/k?partNumber=1", "partNumber"),
             ("PUT /abc/k?versionId=1", "versionId"),
+            ("DELETE /abc/k?versionid=1", "versionid"),
+            ("DELETE /abc/?versionId=1", "versionId"),
+            ("PUT /abc/?tagging&versionId=1", "versionId"),
             ("DELETE /abc?future", "future"),
             ("GET /abc/k?torrent", "torrent"),
             ("GET /abc?uploads&versions", "versions"),

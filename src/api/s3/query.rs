@@ -1,9 +1,8 @@
 //! The query string of an S3 request.
 
-use std::borrow::Cow;
 use std::str::FromStr;
 
-use percent_encoding::percent_decode_str;
+use quorate_frontend::sigv4::url_decode_bytes;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -19,11 +18,10 @@ pub(super) struct Query(Vec<(String, String)>);
 impl Query {
     /// Parses a query string. Refuses repeated names and invalid UTF-8, which a signer could interpret differently.
     pub(super) fn parse(text: &str) -> S3Result<Self> {
-        let decode = |text: &str| percent_decode(&text.replace('+', " ")).map(Cow::into_owned);
         let mut query = Self::default();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            query.insert(decode(name)?, decode(value)?)?;
+            query.insert(url_decode(name)?, url_decode(value)?)?;
         }
         Ok(query)
     }
@@ -54,7 +52,8 @@ impl Query {
         self.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value)
     }
 
-    /// Returns the value of a parameter, or `None` if it is absent or empty. Clients send empty values for defaults.
+    /// Returns the value of a parameter, or `None` if it is absent or empty. Clients send empty values for defaults,
+    /// and `options` refuses those that would widen a request.
     pub(super) fn get(&self, wanted: &str) -> Option<&str> {
         self.sent(wanted).filter(|value| !value.is_empty())
     }
@@ -84,9 +83,9 @@ pub(super) fn parse_iso_time(text: &str) -> Option<OffsetDateTime> {
     OffsetDateTime::parse(text, &Rfc3339).ok().filter(|_| text.contains('T'))
 }
 
-/// Decodes the percent escapes of a URL component.
-pub(super) fn percent_decode(text: &str) -> S3Result<Cow<'_, str>> {
-    percent_decode_str(text).decode_utf8().map_err(|_| s3_error!(InvalidURI, "the URL must decode to valid UTF-8"))
+/// Decodes a path, a copy source or a part of a query. As at AWS, `+` is a space in all of them.
+pub(super) fn url_decode(text: &str) -> S3Result<String> {
+    String::from_utf8(url_decode_bytes(text)).map_err(|_| s3_error!(InvalidURI, "the URL must decode to valid UTF-8"))
 }
 
 #[cfg(test)]

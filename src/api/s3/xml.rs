@@ -10,6 +10,7 @@ use std::str::FromStr;
 use quick_xml::Reader;
 use quick_xml::escape::{EscapeError, ParseCharRefError, resolve_xml_entity};
 use quick_xml::events::{BytesRef, Event};
+use quorate_protocol::types::excerpt;
 
 use crate::error::{S3Error, S3Result, s3_error};
 
@@ -34,34 +35,42 @@ pub(super) struct XmlElement {
 #[derive(Debug)]
 pub(super) struct XmlFields(XmlElement);
 
-/// Returns a `MalformedXML` error with the message of AWS, and with `reason` in its `Detail` element.
+/// Returns the error for a document that the operation cannot accept. Most clients show only the message of an error,
+/// so unlike that of AWS, it gives the reason.
 pub(super) fn malformed(reason: impl Display) -> S3Error {
-    let summary = "The XML you provided was not well-formed or did not validate against our published schema";
-    s3_error!(MalformedXML, "{summary}").detail("Detail", reason)
+    s3_error!(MalformedXML, "{reason}")
+}
+
+/// Returns the error for a body that is not XML.
+fn syntax_error(reason: impl Display) -> S3Error {
+    malformed(format_args!("the XML is not well-formed: {}", excerpt(reason)))
 }
 
 /// Returns the `MalformedXML` error for a failure of the parser, whose own message omits the reason.
 fn parse_error(error: &quick_xml::Error) -> S3Error {
-    malformed(error.source().unwrap_or(error))
+    syntax_error(error.source().unwrap_or(error))
 }
 
-/// Returns the character of a numeric reference, or `None` for a named one.
-fn resolve_character(reference: &BytesRef<'_>) -> S3Result<Option<char>> {
-    match reference.resolve_char_ref() {
+/// Returns the text of a numeric or named reference.
+fn resolve_reference(reference: &BytesRef<'_>) -> S3Result<String> {
+    let character = match reference.resolve_char_ref() {
         // XML forbids these two characters, but a key can have them.
         Err(quick_xml::Error::Escape(EscapeError::InvalidCharRef(ParseCharRefError::IllegalCharacter(
             code @ (0xfffe | 0xffff),
-        )))) => Ok(char::from_u32(code)),
-        result => result.map_err(|error| parse_error(&error)),
-    }
+        )))) => char::from_u32(code),
+        result => result.map_err(|error| parse_error(&error))?,
+    };
+    let text = character.map(String::from).or_else(|| resolve_xml_entity(reference).map(String::from));
+    text.ok_or_else(|| syntax_error(format_args!("unknown entity &{};", &**reference)))
 }
 
 impl XmlElement {
     /// Parses a UTF-8 document whose root element must be named `root`.
     pub(super) fn parse(document: &[u8], root: &str) -> S3Result<Self> {
-        let mut reader = Reader::from_str(str::from_utf8(document).map_err(malformed)?);
+        let text = str::from_utf8(document).map_err(|error| malformed(format!("the XML must be UTF-8: {error}")))?;
+        let mut reader = Reader::from_str(text);
         reader.config_mut().expand_empty_elements = true;
-        let mut current = Self { name: "the document".into(), ..Self::default() };
+        let mut current = Self::default();
         let mut ancestors = Vec::<Self>::new();
         let mut elements = 0;
         loop {
@@ -69,25 +78,24 @@ impl XmlElement {
                 Event::Start(start) => {
                     elements += 1;
                     if elements > ELEMENTS_MAX || ancestors.len() == DEPTH_MAX {
-                        return Err(malformed(format!("the limit is {ELEMENTS_MAX} elements on {DEPTH_MAX} levels")));
+                        return Err(malformed(format!(
+                            "the XML exceeds {ELEMENTS_MAX} elements or {DEPTH_MAX} levels"
+                        )));
                     }
                     let child = Self { name: start.local_name().into_inner().into(), ..Self::default() };
                     ancestors.push(std::mem::replace(&mut current, child));
                 }
                 Event::End(_) => {
-                    let parent = ancestors.pop().ok_or_else(|| malformed("unexpected end tag"))?;
+                    let parent = ancestors.pop().ok_or_else(|| syntax_error("unexpected end tag"))?;
                     let mut child = std::mem::replace(&mut current, parent);
                     child.children.shrink_to_fit();
                     current.children.push(child);
                 }
                 Event::Text(text) => current.text += &text.xml10_content(),
                 Event::CData(text) => current.text += &text.xml10_content(),
-                Event::GeneralRef(name) => match resolve_character(&name)? {
-                    Some(character) => current.text.push(character),
-                    None => current.text += resolve_xml_entity(&name).ok_or_else(|| malformed("unknown entity"))?,
-                },
+                Event::GeneralRef(reference) => current.text += &resolve_reference(&reference)?,
                 Event::Decl(declaration) => {
-                    let encoding = declaration.encoding().transpose().map_err(malformed)?;
+                    let encoding = declaration.encoding().transpose().map_err(syntax_error)?;
                     if encoding.is_some_and(|name| !name.eq_ignore_ascii_case("utf-8")) && !document.is_ascii() {
                         return Err(malformed("the encoding must be UTF-8"));
                     }
@@ -95,9 +103,22 @@ impl XmlElement {
                 Event::Comment(_) | Event::PI(_) => {}
                 Event::DocType(_) => return Err(malformed("DOCTYPE is not supported")),
                 Event::Empty(_) => unreachable!("the reader expands empty elements"),
-                Event::Eof if ancestors.is_empty() => return current.fields(|document| document.required(root)),
-                Event::Eof => return Err(malformed(format!("{} is not closed", current.name))),
+                Event::Eof if ancestors.is_empty() => return current.into_root(root),
+                Event::Eof => return Err(syntax_error(format!("{} is not closed", current.name))),
             }
+        }
+    }
+
+    /// Returns the only element of a document, which must be named `root`.
+    fn into_root(mut self, root: &str) -> S3Result<Self> {
+        match self.children.pop() {
+            Some(element) if self.children.is_empty() && self.text.trim_ascii().is_empty() => {
+                match *element.name == *root {
+                    true => Ok(element),
+                    false => Err(malformed(format!("unexpected root element {}; use {root}", excerpt(&element.name)))),
+                }
+            }
+            _ => Err(syntax_error(format_args!("the body must be one element, {root}"))),
         }
     }
 
@@ -110,7 +131,10 @@ impl XmlElement {
     /// Parses the text of an element as a number, a boolean or a similar token.
     pub(super) fn value<T: FromStr>(self) -> S3Result<T> {
         self.require_no_children()?;
-        self.text.trim().parse().map_err(|_| malformed(format!("invalid value in {}", self.name)))
+        self.text
+            .trim()
+            .parse()
+            .map_err(|_| malformed(format!("invalid value {:?} in {}", excerpt(&self.text), self.name)))
     }
 
     /// Passes the children to `read`. Fails if the element has text, or a child that `read` does not take.
@@ -126,7 +150,7 @@ impl XmlElement {
 
     fn require_no_children(&self) -> S3Result<()> {
         match self.children.first() {
-            Some(child) => Err(malformed(format!("unexpected element {:.64} in {}", child.name, self.name))),
+            Some(child) => Err(malformed(format!("unexpected element {} in {}", excerpt(&child.name), self.name))),
             None => Ok(()),
         }
     }
@@ -171,7 +195,7 @@ impl XmlFields {
 
     fn refuse_child(&self, child: Option<&XmlElement>) -> S3Result<()> {
         let Some(XmlElement { name, .. }) = child else { return Ok(()) };
-        Err(s3_error!(NotImplemented, "{name:.64} in {} is not supported; nothing was changed", self.0.name))
+        Err(s3_error!(NotImplemented, "{} in {} is not supported; nothing was changed", excerpt(name), self.0.name))
     }
 
     /// Like [`Self::refuse`], but takes those children that are empty. Filters and conditions must not use this method,

@@ -75,6 +75,7 @@ EXPECTED_FAILURES = {
     "a reserved tag of a bucket gets the same message as that of an object": "test_put_bucket_tagging",
     "a malformed version ID is InvalidArgument, as in Amazon S3": "test_get_unknown_version_should_throw_specific_error",
     "the refusal of a copy onto itself has its own message, with the remedy": "test_copy_object_in_place_with_versioning",
+    "the message for a refused document names the cause": "test_complete_multipart_with_empty_partlist",
     "an error names its Resource, as the API reference says": """
         test_put_object_tagging_on_earliest_version test_put_object_tagging_on_both_version""",
     "the test ends with a request to AWS Config": "test_public_access_block",

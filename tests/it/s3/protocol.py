@@ -79,7 +79,8 @@ def presigned_url_cannot_be_modified():
             for added in ("X-Amz-Copy-Source=other/x", "x-amz-meta-a=1", "acl"):
                 expect(send("PUT", f"{url}&{added}"), 403, "SignatureDoesNotMatch")
             assert read("mine", "a b+") == url.encode()
-            expect(send("GET", signer.generate_presigned_url("list_objects_v2", {"Bucket": "other"})), 200, "<Key>x<")
+            listing = send("GET", signer.generate_presigned_url("list_objects_v2", {"Bucket": "other"}))
+            expect(listing, *((200, "<Key>x<") if version == "s3v4" else (400, "version 4")))
     url = client(signature_version="s3").generate_presigned_url("get_object", {"Bucket": "other", "Key": "x"}, -60)
     expect(send("GET", url), 403, "expired")
 

@@ -48,7 +48,7 @@ def read(target, **arguments):
 
 def listed(bucket, **arguments):
     """Returns the key and ID of each version and marker in the order of the XML, which boto3 does not keep."""
-    url = s3.generate_presigned_url("list_object_versions", {"Bucket": bucket} | arguments)
+    url = client(signature_version="s3v4").generate_presigned_url("list_object_versions", {"Bucket": bucket} | arguments)
     entries = ElementTree.parse(urllib.request.urlopen(url)).iterfind("*[{*}VersionId]")
     return [(entry.findtext("{*}Key"), entry.findtext("{*}VersionId")) for entry in entries]
 

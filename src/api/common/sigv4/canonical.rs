@@ -11,6 +11,14 @@ use super::{ALGORITHM, AwsService, Scope, Signature, SigningKey, is_hex_digest, 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
 
+/// Decodes a part of a URL as AWS does: `+` is a space even in a path, and only `%2B` is a plus.
+///
+/// An API must decode its path with this function, so that a signature covers the key on which the request acts.
+#[must_use]
+pub fn url_decode_bytes(text: &str) -> Vec<u8> {
+    percent_decode_str(&text.replace('+', " ")).collect()
+}
+
 /// The parts of a request that a signature covers.
 pub struct SignedRequest<'a> {
     /// The method, the path and the headers. The path is not normalized, because `a//b` and `a/../b` are keys in S3.
@@ -38,7 +46,7 @@ impl SignedRequest<'_> {
             key.verify(lines.join("\n").as_bytes(), signature.encoded)
         };
         let sent = self.head.uri.path();
-        let decoded = Cow::from(percent_decode_str(sent));
+        let decoded = url_decode_bytes(sent);
         let canonical = Cow::from(percent_encode(&decoded, ESCAPED_IN_PATH));
         // Some clients sign the path as they send it, for example with `=` unescaped. Both forms name the same key.
         matches_path(&canonical) || (sent != canonical && matches_path(sent))

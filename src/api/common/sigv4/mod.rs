@@ -21,7 +21,7 @@ use axum::http::header::DATE;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::Failure;
 
-pub use self::canonical::SignedRequest;
+pub use self::canonical::{SignedRequest, url_decode_bytes};
 pub use self::chunks::ChunkVerifier;
 pub use self::verifier::{SignedContent, SigningKey, Verifier};
 

@@ -23,6 +23,7 @@ use super::unsigned;
 use crate::address::{S3Address, object_name};
 use crate::error::{S3Error, S3Result, s3_error};
 use crate::objects::STORED_HEADERS;
+use crate::options::MINIO_PREFIX;
 use crate::query::Query;
 use crate::request::{BodyStream, header_text};
 use crate::state::S3Shared;
@@ -89,6 +90,7 @@ pub(crate) async fn verify_form(
 fn transport_headers(headers: &HeaderMap, query: &Query) -> S3Result<HeaderMap> {
     let is_option = |name: &&str| {
         (name.starts_with(AMZ_PREFIX) && !name.starts_with("x-amz-cf-"))
+            || name.starts_with(MINIO_PREFIX)
             || name.starts_with("if-")
             || *name == AUTHORIZATION
     };

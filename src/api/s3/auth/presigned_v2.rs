@@ -1,12 +1,15 @@
 //! Presigned URLs with signature version 2, which boto3 still generates by default.
 //!
+//! Version 2 signs neither the parameters of a listing nor most subresources of a bucket, so it is accepted only for
+//! objects.
+//!
 //! The string to sign has decoded values and no escapes, so several requests can share one. Only the request in which
 //! no value looks like a further parameter is accepted. The other parts are unambiguous: a header cannot contain a
 //! newline, and the path is signed as it was sent, without a question mark.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue};
-use quorate_frontend::sigv4::{Signature, SignatureError, SignedContent};
+use quorate_frontend::sigv4::{Signature, SignedContent};
 use quorate_pki::Role;
 use quorate_protocol::types::WallTime;
 
@@ -14,6 +17,7 @@ use super::payload::{CONTENT_SHA256, UNSIGNED_PAYLOAD};
 use super::signature::AMZ_PREFIX;
 use crate::address::{AddressingStyle, S3Address};
 use crate::error::{S3Result, s3_error};
+use crate::objects::ATTRIBUTES;
 use crate::operations::SUBRESOURCES;
 use crate::query::Query;
 use crate::state::S3Shared;
@@ -36,28 +40,30 @@ pub(super) fn verify(
     address: &S3Address,
     query: &mut Query,
 ) -> S3Result<(String, Role)> {
+    if address.key.is_none() {
+        return Err(s3_error!(
+            InvalidRequest,
+            "signature version 2 is supported only for objects, because it does not cover the parameters of a listing \
+             or a bucket; presign the URL with version 4, which is signature_version=\"s3v4\" in boto3"
+        ));
+    }
+    // This header remains if the holder of the URL removes `attributes`, which would turn it into a download.
+    if request.headers.contains_key(ATTRIBUTES) {
+        return Err(s3_error!(InvalidRequest, "signature version 2 does not cover GetObjectAttributes; use version 4"));
+    }
     let (Some(key_id), Ok(Some(expires))) = (query.get("AWSAccessKeyId"), query.integer::<u64>("Expires")) else {
         return Err(s3_error!(AccessDenied, "the presigned URL needs the parameters AWSAccessKeyId and Expires"));
     };
     let expires = WallTime::from_millis(expires.saturating_mul(1000));
     let signature = Signature::version2(key_id, query.get("Signature").unwrap_or_default(), expires);
-    let verify_path = |path: &str| {
-        let text = string_to_sign(request, path, address, query);
-        shared.verifier.verify(&signature, &request.headers, &SignedContent::Text(&text))
-    };
-    let (principal, _) = match verify_path(request.uri.path()) {
-        // boto3 signs `/BUCKET/`, but leaves the final slash out of the URL.
-        Err(SignatureError::Mismatch) if address.key.is_none() && !request.uri.path().ends_with('/') => {
-            verify_path(&format!("{}/", request.uri.path()))?
-        }
-        result => result?,
-    };
+    let text = string_to_sign(request, address, query);
+    let (principal, _) = shared.verifier.verify(&signature, &request.headers, &SignedContent::Text(&text))?;
     if request.headers.get(CONTENT_SHA256).is_some_and(|hash| hash != UNSIGNED_PAYLOAD) {
         return Err(s3_error!(InvalidRequest, "{CONTENT_SHA256} requires signature version 4"));
     }
     let key_id = key_id.to_owned();
     query.remove_if(|name| PARAMETERS.contains(&name));
-    if let Some((name, _)) = query.iter().find(|(name, value)| is_unsigned_subresource(address, name, value)) {
+    if let Some((name, _)) = query.iter().find(|(name, value)| is_unsigned_subresource(name, value)) {
         return Err(s3_error!(
             InvalidRequest,
             "signature version 2 does not cover the parameter {name}; use version 4"
@@ -78,16 +84,15 @@ fn hides_parameter(value: &str) -> bool {
 }
 
 /// Returns whether the holder of a URL could choose another operation by adding or removing this parameter.
-fn is_unsigned_subresource(address: &S3Address, name: &str, value: &str) -> bool {
-    // `list-type` only selects the format of a listing.
-    if name == "list-type" || name.starts_with(AMZ_PREFIX) || SIGNED_SUBRESOURCES.contains(&name) {
+fn is_unsigned_subresource(name: &str, value: &str) -> bool {
+    if name.starts_with(AMZ_PREFIX) || SIGNED_SUBRESOURCES.contains(&name) {
         return false;
     }
     // `GetObject` ignores unknown parameters, but one without a value may be a subresource that AWS has added.
-    SUBRESOURCES.contains(&name) || (value.is_empty() && address.key.is_some() && name.starts_with(char::is_alphabetic))
+    SUBRESOURCES.contains(&name) || (value.is_empty() && name.starts_with(char::is_alphabetic))
 }
 
-fn string_to_sign(request: &Parts, path: &str, address: &S3Address, query: &Query) -> Vec<u8> {
+fn string_to_sign(request: &Parts, address: &S3Address, query: &Query) -> Vec<u8> {
     // A value is not trimmed, because one from the query keeps its spaces.
     let header = |name| request.headers.get(name).map_or_default(HeaderValue::as_bytes);
     let method = request.method.as_str().as_bytes();
@@ -101,7 +106,7 @@ fn string_to_sign(request: &Parts, path: &str, address: &S3Address, query: &Quer
     if let (AddressingStyle::VirtualHosted, Some(bucket)) = (&address.style, &address.bucket) {
         signed.extend(["/", bucket.as_str()].map(str::as_bytes));
     }
-    signed.push(path.as_bytes());
+    signed.push(request.uri.path().as_bytes());
     for (number, name) in SIGNED_SUBRESOURCES.into_iter().filter(|name| query.contains(name)).enumerate() {
         signed.extend([if number == 0 { "?" } else { "&" }, name].map(str::as_bytes));
         if let Some(value) = query.get(name) {

@@ -13,7 +13,7 @@ use ring::hmac;
 
 use crate::S3Shared;
 use crate::response::{to_system_time, url_encode};
-use crate::tests::{open, route, send};
+use crate::tests::{form, open, route, send};
 
 /// A key whose canonical form differs from the one that is sent and signed.
 const PATH: &str = "/photos/year=2026";
@@ -135,6 +135,7 @@ impl Signer {
 
     fn form_v4(&self) -> Request<String> {
         form(&[
+            ("key", "year=2026"),
             ("policy", &self.policy()),
             ("x-amz-algorithm", ALGORITHM),
             ("x-amz-credential", &format!("{}/{}", self.key_id, self.scope)),
@@ -148,19 +149,13 @@ impl Signer {
         let policy = self.policy();
         let signature = self.sign_v2(&policy);
         form(&[
+            ("key", "year=2026"),
             ("policy", &policy),
             ("AWSAccessKeyId", self.key_id),
             ("signature", &signature),
             (SESSION_TOKEN, self.token),
         ])
     }
-}
-
-fn form(fields: &[(&str, &str)]) -> Request<String> {
-    let start = "--b\r\nContent-Disposition: form-data; name=\"";
-    let fields = fields.iter().chain(&[("key", "year=2026"), ("file", "hello")]);
-    let body: String = fields.flat_map(|(name, value)| [start, name, "\"\r\n\r\n", value, "\r\n"]).collect();
-    Request::post("/photos").header("content-type", "multipart/form-data; boundary=b").body(body + "--b--").unwrap()
 }
 
 async fn assert_refused(s3: &Arc<S3Shared>, request: Request<String>, needle: &str) {
@@ -217,19 +212,59 @@ async fn every_kind_of_signature_passes_every_check() {
     assert_eq!(route(&s3, week_old.form_v4()).await.status(), 204);
 }
 
-/// boto3 signs such a URL like that of the operation without the subresource, such as `GetObject` or `DeleteBucket`.
+/// Regression test: the holder of a URL for one prefix could list all others, and that of a URL for the attributes of an
+/// object could download it.
+#[tokio::test]
+async fn version_2_url_is_refused_for_a_bucket_and_for_attributes() {
+    let (_, s3) = open();
+    for path in ["/photos", "/photos/secret"] {
+        send(&s3, "PUT", path, "").await;
+    }
+    let signer = Signer::at(wall_clock().as_millis() / 1_000);
+    for (method, target, signed) in [
+        ("GET", "/photos?prefix=s", "/photos/"),
+        ("GET", "/photos/?list-type=2", "/photos/"),
+        ("GET", "/photos?versions", "/photos?versions"),
+        ("GET", "/?prefix=p", "/"),
+        ("DELETE", "/photos?x-a=b", "/photos"),
+        ("GET", "/photos/secret?x-amz-object-attributes=ETag", "x-amz-object-attributes:ETag\n/photos/secret"),
+    ] {
+        assert_refused(&s3, signer.presign_v2(method, target, signed), "version 4").await;
+    }
+}
+
+/// A URL for the key `a+b` must not reach the key `a b`, nor the reverse.
+#[tokio::test]
+async fn signature_tells_a_space_in_the_path_from_a_plus() {
+    let (_, s3) = open();
+    for (path, body) in [("/photos", ""), ("/photos/a%20b", "space"), ("/photos/a%2Bb", "plus")] {
+        send(&s3, "PUT", path, body).await;
+    }
+    let Signer { date, scope, .. } = Signer::at(wall_clock().as_millis() / 1_000);
+    for (signed, sent, expected) in [
+        ("a%20b", "a+b", "space"),
+        ("a%2Bb", "a+b", "SignatureDoesNotMatch"),
+        ("a+b", "a%2Bb", "SignatureDoesNotMatch"),
+    ] {
+        let headers = [("host", "localhost"), ("x-amz-date", &date)];
+        let target = format!("GET\n/photos/{signed}\n");
+        let value = authorize_v4(SECRET, &format!("{TOKEN}/{scope}"), &target, &headers, "UNSIGNED-PAYLOAD");
+        let request =
+            Request::get(format!("/photos/{sent}")).header("authorization", value).header("x-amz-date", &date);
+        let request = request.header("x-amz-content-sha256", "UNSIGNED-PAYLOAD").body(String::new()).unwrap();
+        let response = route(&s3, request).await;
+        assert!(response.body().contains(expected), "{signed}: {response:?}");
+    }
+}
+
+/// boto3 signs such a URL like that of the operation without the subresource, such as `GetObject`.
 #[tokio::test]
 async fn version_2_url_with_an_unsigned_subresource_is_refused() {
     let (_, s3) = open();
     send(&s3, "PUT", "/photos", "").await;
     let signer = Signer::at(wall_clock().as_millis() / 1_000);
-    for (method, path, subresource) in [
-        ("GET", PATH, "retention"),
-        ("GET", PATH, "future"),
-        ("GET", "/photos", "policyStatus"),
-        ("DELETE", "/photos", "encryption"),
-    ] {
-        let request = signer.presign_v2(method, &format!("{path}?{subresource}"), path);
+    for subresource in ["retention", "future"] {
+        let request = signer.presign_v2("GET", &format!("{PATH}?{subresource}"), PATH);
         assert_refused(&s3, request, &format!("does not cover the parameter {subresource}")).await;
     }
 }

@@ -31,8 +31,9 @@ pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
             // The API reference spells the values in upper case.
             let text = fields.value::<String>(name)?.map(|text| text.to_ascii_lowercase());
             is_empty &= text.is_none();
-            let is_on =
-                text.map_or(Ok(false), |text| text.parse()).map_err(|_| malformed(format!("invalid {name}")))?;
+            let is_on = text
+                .map_or(Ok(false), |text| text.parse())
+                .map_err(|_| malformed(format!("{name} must be true or false")))?;
             enabled.extend(is_on.then_some(name));
             Ok::<_, S3Error>(is_on)
         };

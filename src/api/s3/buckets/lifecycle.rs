@@ -6,10 +6,10 @@ use axum::response::Response;
 use quorate_frontend::system::random;
 use quorate_model::json::format_time;
 use quorate_model::objects::{BucketConfig, Expiration, InertSetting, LifecycleRule, NoncurrentExpiration, ObjectName};
-use quorate_protocol::types::WallTime;
+use quorate_protocol::types::{WallTime, excerpt};
 
 use super::{configure, not_configured, read_config};
-use crate::error::{S3Result, invalid_argument, s3_error};
+use crate::error::{S3Error, S3Result, invalid_argument, s3_error};
 use crate::objects::parse_tag_list;
 use crate::query::parse_iso_time;
 use crate::request::S3Request;
@@ -22,6 +22,12 @@ const RULES_MAX: usize = BucketConfig::LIFECYCLE_RULES_MAX;
 const ID_CHARS_MAX: usize = 255;
 /// The maximum of `NewerNoncurrentVersions`, as in Amazon S3.
 const NEWER_VERSIONS_MAX: u32 = 100;
+/// The actions of Amazon S3 and of `MinIO` that Quorate lacks.
+#[rustfmt::skip]
+const UNSUPPORTED_ACTIONS: [&str; 7] = [
+    "AllVersionsExpiration", "Compression", "DelMarkerExpiration", "ExpiredObjectAllVersions",
+    "NoncurrentVersionCompression", "NoncurrentVersionTransition", "Transition",
+];
 const DAY_SECONDS: u64 = 86_400;
 /// A header that only affects transitions. Terraform sends it, and waits until it reads the same value back.
 pub(crate) const TRANSITION_SIZE: &str = "x-amz-transition-default-minimum-object-size";
@@ -87,18 +93,30 @@ fn summarize(rules: &[LifecycleRule]) -> String {
 fn parse_rules(document: XmlElement) -> S3Result<Vec<LifecycleRule>> {
     let rules = document.fields(|document| Ok(document.all("Rule")))?;
     if !(1..=RULES_MAX).contains(&rules.len()) {
-        return Err(malformed(format!("specify 1 to {RULES_MAX} rules")));
+        return Err(malformed(format!("the configuration has {} rules; specify 1 to {RULES_MAX}", rules.len())));
     }
-    let rules = rules.into_iter().map(|rule| rule.fields(parse_rule)).collect::<S3Result<Vec<_>>>()?;
     let mut ids = BTreeSet::new();
-    for rule in &rules {
-        if !ids.insert(&rule.id) || rule.id.chars().count() > ID_CHARS_MAX {
+    (1..).zip(rules).map(|(number, rule)| parse_numbered_rule(number, rule, &mut ids)).collect()
+}
+
+/// Parses and validates a rule whose ID must not be among `ids`. An error names the rule, because there can be many.
+fn parse_numbered_rule(number: usize, element: XmlElement, ids: &mut BTreeSet<String>) -> S3Result<LifecycleRule> {
+    let mut id = None;
+    let parsed = element.fields(|fields| {
+        id = fields.text("ID")?.filter(|id| !id.is_empty());
+        parse_rule(fields, id.clone().unwrap_or_else(|| format!("{:016x}", u64::from_be_bytes(random()))))
+    });
+    let validated = parsed.and_then(|rule| {
+        if !ids.insert(rule.id.clone()) || rule.id.chars().count() > ID_CHARS_MAX {
             let message = format!("the ID of a rule must be unique, with at most {ID_CHARS_MAX} characters");
             return Err(invalid_argument("ID", &rule.id, &message));
         }
-        validate_rule(rule)?;
-    }
-    Ok(rules)
+        validate_rule(&rule).map(|()| rule)
+    });
+    validated.map_err(|error| {
+        let id = id.map_or_default(|id| format!(" ({})", excerpt(id)));
+        S3Error { message: format!("rule {number}{id}: {}", error.message), ..error }
+    })
 }
 
 fn validate_rule(rule: &LifecycleRule) -> S3Result<()> {
@@ -126,20 +144,20 @@ fn validate_rule(rule: &LifecycleRule) -> S3Result<()> {
     Ok(())
 }
 
-fn parse_rule(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
-    fields.refuse(&["Transition", "NoncurrentVersionTransition"])?;
+fn parse_rule(fields: &mut XmlFields, id: String) -> S3Result<LifecycleRule> {
+    fields.refuse(&UNSUPPORTED_ACTIONS)?;
     let filter = match (fields.text("Prefix")?, fields.optional("Filter")?) {
         (Some(prefix), None) => LifecycleRule { prefix, ..LifecycleRule::default() },
         (None, Some(filter)) => filter.fields(parse_filter)?,
-        _ => return Err(malformed("a Rule needs either a Filter or a Prefix")),
+        // MinIO's SDKs omit an empty filter.
+        (None, None) => LifecycleRule { has_filter: true, ..LifecycleRule::default() },
+        (Some(_), Some(_)) => return Err(malformed("a Rule cannot have both a Filter and a Prefix; use only Filter")),
     };
     let is_enabled = match fields.required("Status")?.text()?.as_str() {
         "Enabled" => true,
         "Disabled" => false,
         _ => return Err(malformed("Status must be Enabled or Disabled")),
     };
-    let id = fields.text("ID")?.filter(|id| !id.is_empty());
-    let id = id.unwrap_or_else(|| format!("{:016x}", u64::from_be_bytes(random())));
     let expiration = fields.optional("Expiration")?.map(|element| element.fields(parse_expiration)).transpose()?;
     let (expiration, removes_delete_markers) = expiration.unwrap_or_default();
     let noncurrent = fields.optional("NoncurrentVersionExpiration")?;
@@ -182,16 +200,15 @@ fn condition_count(rule: &LifecycleRule) -> usize {
 
 /// Parses an `Expiration`. Returns the time at which objects expire, and its `ExpiredObjectDeleteMarker`.
 fn parse_expiration(fields: &mut XmlFields) -> S3Result<(Option<Expiration>, Option<bool>)> {
+    fields.refuse(&UNSUPPORTED_ACTIONS)?;
     let removes_markers = fields.value("ExpiredObjectDeleteMarker")?;
-    let expiration = match fields.value::<String>("Date")? {
-        Some(date) => Some(parse_date(&date)?),
-        None => parse_positive(fields, "Days")?.map(Expiration::Days),
-    };
-    match (expiration, removes_markers) {
-        (None, None) | (Some(_), Some(true)) => {
-            Err(malformed("an Expiration needs one of Days, Date and ExpiredObjectDeleteMarker"))
+    let date = fields.value::<String>("Date")?.as_deref().map(parse_date).transpose()?;
+    let days = parse_positive(fields, "Days")?.map(Expiration::Days);
+    match (date, days, removes_markers) {
+        (None, None, Some(_)) | (Some(_), None, None | Some(false)) | (None, Some(_), None | Some(false)) => {
+            Ok((date.or(days), removes_markers))
         }
-        parsed => Ok(parsed),
+        _ => Err(malformed("an Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker")),
     }
 }
 
@@ -207,7 +224,8 @@ fn parse_noncurrent(fields: &mut XmlFields) -> S3Result<NoncurrentExpiration> {
 }
 
 fn parse_date(text: &str) -> S3Result<Expiration> {
-    let date = parse_iso_time(text).ok_or_else(|| malformed("invalid value in Date"))?;
+    let date = parse_iso_time(text)
+        .ok_or_else(|| malformed(format!("invalid Date {:?}; use the format 2027-01-31T00:00:00Z", excerpt(text))))?;
     let seconds = u64::try_from(date.unix_timestamp()).ok();
     let midnight = seconds.filter(|seconds| seconds.is_multiple_of(DAY_SECONDS) && date.microsecond() == 0);
     let seconds = midnight.ok_or_else(|| invalid_argument("Date", text, "'Date' must be at midnight GMT"))?;

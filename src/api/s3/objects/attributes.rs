@@ -16,7 +16,7 @@ use crate::request::S3Request;
 use crate::response::{self, set_header, to_system_time};
 use crate::xml_writer::XmlWriter;
 
-const ATTRIBUTES: &str = "x-amz-object-attributes";
+pub(crate) const ATTRIBUTES: &str = "x-amz-object-attributes";
 const NAMES: [&str; 5] = ["ETag", "Checksum", "ObjectParts", "ObjectSize", "StorageClass"];
 
 pub(crate) async fn attributes(request: &S3Request) -> S3Result<Response> {

@@ -16,7 +16,7 @@ use crate::buckets::{acl, versioning};
 use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
 use crate::encryption;
 use crate::error::{S3Result, invalid_argument, no_such_key, s3_error, to_s3_error};
-use crate::query::percent_decode;
+use crate::query::url_decode;
 use crate::request::{S3Request, header_text};
 use crate::response::set_header;
 use crate::transfer::storage_quota::UploadSpace;
@@ -37,8 +37,8 @@ impl CopySource {
     pub(crate) fn parse(headers: &HeaderMap) -> S3Result<Self> {
         let text = header_text(headers, COPY_SOURCE).unwrap_or_default();
         let (path, version) = text.split_once("?versionId=").map_or((text, None), |(path, id)| (path, Some(id)));
-        let version = parse_version(COPY_SOURCE, version)?;
-        let path = percent_decode(path)?;
+        let version = parse_version(COPY_SOURCE, version.map(url_decode).transpose()?.as_deref())?;
+        let path = url_decode(path)?;
         match path.strip_prefix('/').unwrap_or(&path).split_once('/') {
             Some((bucket, _)) if bucket.starts_with("arn:") => {
                 Err(s3_error!(NotImplemented, "{COPY_SOURCE}: access points are not supported"))

@@ -14,6 +14,7 @@ use super::versions::{parse_version, requested_version, set_marker, set_version}
 use crate::address::object_name;
 use crate::buckets::versioning;
 use crate::error::{S3ErrorCode, S3Result, to_s3_error};
+use crate::error_xml::bounded;
 use crate::request::S3Request;
 use crate::response;
 use crate::transfer::storage_quota::{add_marker, admit_delete};
@@ -75,7 +76,7 @@ impl DeleteEntry {
     fn parse(element: XmlElement) -> S3Result<Self> {
         element.fields(|object| {
             object.refuse(&["LastModifiedTime", "Size"])?;
-            let version_id = object.text("VersionId")?.filter(|id| !id.is_empty());
+            let version_id = object.text("VersionId")?;
             Ok(Self { key: object.required("Key")?.text()?, version_id, etag: object.text("ETag")? })
         })
     }
@@ -135,8 +136,8 @@ pub(crate) async fn delete_many(request: &S3Request) -> S3Result<Response> {
         }
     }
     for (error, key, version_id) in errors {
-        xml.open("Error").text("Code", error.code.as_str()).text("Key", &key).text("Message", &error.message);
-        xml.optional("VersionId", version_id).close();
+        xml.open("Error").text("Code", error.code.as_str()).text("Key", &bounded(&key));
+        xml.text("Message", &bounded(&error.message)).optional("VersionId", version_id.as_deref().map(bounded)).close();
     }
     Ok(xml.respond())
 }

@@ -12,7 +12,7 @@ mod read;
 mod tags;
 mod versions;
 
-pub(super) use attributes::attributes;
+pub(super) use attributes::{ATTRIBUTES, attributes};
 pub(super) use conditions::write_condition;
 pub(super) use copy::{COPY_SOURCE, CopySource, copy, open_copy_source, set_source_version};
 pub(super) use delete::{delete, delete_many};

@@ -117,7 +117,7 @@ fn override_headers(request: &S3Request, headers: &mut HeaderMap) -> S3Result<()
     for (parameter, text) in request.query.iter().filter(|(_, text)| !text.is_empty()) {
         let Some(name) = parameter.strip_prefix("response-") else { continue };
         let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(text.as_bytes())) else {
-            return Err(invalid_argument(parameter, text, "a header cannot contain control characters"));
+            return Err(invalid_argument(parameter, text, &format!("{parameter} cannot contain control characters")));
         };
         headers.insert(name, value);
     }

@@ -11,8 +11,8 @@ use crate::response::{set_header, to_system_time};
 
 /// Parses the value of the optional parameter or element `name`.
 pub(crate) fn parse_version(name: &str, text: Option<&str>) -> S3Result<Option<VersionId>> {
-    text.map(|text| text.parse::<VersionId>().map_err(|error| invalid_argument(name, text, &error.to_string())))
-        .transpose()
+    let Some(text) = text else { return Ok(None) };
+    text.parse().map(Some).map_err(|error| invalid_argument(name, text, &format!("{name}: {error}")))
 }
 
 /// Returns the version that the request selects, or `None` for the current one.

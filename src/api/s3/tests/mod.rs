@@ -1,17 +1,24 @@
 //! Tests of the router against an in-memory node.
 
+mod empty_values;
+mod meaning;
+
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use quorate_config::ByteSize;
 use quorate_config::memory_plan::BufferKind;
 use quorate_config::server::{ListenerTls, S3Config};
 use quorate_frontend::HttpPeer;
 use quorate_frontend::audit::AuditOutcome;
-use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN, authorize_v4, wall_clock};
-use quorate_frontend::sigv4::format_date;
+use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN, authorize_v4, sign_v4, wall_clock};
+use quorate_frontend::sigv4::{ALGORITHM, format_date};
+use quorate_model::json::format_time;
 use quorate_model::objects::{BucketName, ObjectStore};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::FailureCode;
@@ -27,7 +34,7 @@ pub(crate) fn open() -> (FakeBackend, Arc<S3Shared>) {
     (node.clone(), S3Shared::new(Arc::new(node), Some(config)))
 }
 
-/// Sends a signed request. `target` is a path, with at most one subresource.
+/// Sends a signed request. `target` is a path and a query, whose values must be percent-encoded.
 pub(crate) async fn send(s3: &Arc<S3Shared>, method: &str, target: &str, body: &str) -> Response<String> {
     send_with_headers(s3, method, target, body, &[]).await
 }
@@ -41,14 +48,48 @@ pub(crate) async fn send_with_headers(
 ) -> Response<String> {
     let date = format_date(to_system_time(s3.backend.now()));
     let credential = format!("{TOKEN}/{}/any/s3/aws4_request", &date[..8]);
-    let mut headers = [headers, &[("host", "localhost"), ("x-amz-date", &date)]].concat();
-    headers.sort_unstable();
-    let resource = target.split_once('?').map_or(format!("{target}\n"), |(path, name)| format!("{path}\n{name}="));
+    let defaults = [("host", "localhost"), ("x-amz-content-sha256", "UNSIGNED-PAYLOAD"), ("x-amz-date", &date)];
+    let headers: BTreeMap<_, _> = defaults.into_iter().chain(headers.iter().copied()).collect();
+    let mut headers = Vec::from_iter(headers);
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let pairs = query.split('&').filter(|pair| !pair.is_empty());
+    let pairs: BTreeMap<_, _> = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, ""))).collect();
+    let query = pairs.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&");
     let authorization =
-        authorize_v4(SECRET, &credential, &format!("{method}\n{resource}"), &headers, "UNSIGNED-PAYLOAD");
-    headers.extend([("authorization", &*authorization), ("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]);
+        authorize_v4(SECRET, &credential, &format!("{method}\n{path}\n{query}"), &headers, "UNSIGNED-PAYLOAD");
+    headers.push(("authorization", &authorization));
     let request = headers.iter().fold(Request::builder(), |request, (name, value)| request.header(*name, *value));
     route(s3, request.method(method).uri(target).body(body.to_owned()).unwrap()).await
+}
+
+/// Returns a signed form that uploads `hello` to the bucket `photos`. Its policy allows any value in `fields`.
+fn signed_form(s3: &S3Shared, fields: &[(&str, &str)]) -> Request<String> {
+    let now = s3.backend.now();
+    let date = format_date(to_system_time(now));
+    let scope = format!("{}/any/s3/aws4_request", &date[..8]);
+    let credential = format!("{TOKEN}/{scope}");
+    let defaults = [("x-amz-algorithm", ALGORITHM), ("x-amz-credential", &credential), ("x-amz-date", &date)];
+    let fields: BTreeMap<_, _> = defaults.into_iter().chain(fields.iter().copied()).collect();
+    let conditions: Vec<_> = fields.keys().chain(&["bucket"]).map(|name| ["starts-with", name, ""]).collect();
+    let expiration = format_time(WallTime::from_millis(now.as_millis() + 900_000));
+    let policy = STANDARD.encode(serde_json::json!({ "expiration": expiration, "conditions": conditions }).to_string());
+    let signature = sign_v4(SECRET, &scope, &policy);
+    form(&fields.into_iter().chain([("policy", &*policy), ("x-amz-signature", &signature)]).collect::<Vec<_>>())
+}
+
+/// Returns a form with `fields` that uploads `hello` to the bucket `photos`.
+pub(crate) fn form(fields: &[(&str, &str)]) -> Request<String> {
+    let start = "--b\r\nContent-Disposition: form-data; name=\"";
+    let fields = fields.iter().chain(&[("file", "hello")]);
+    let body: String = fields.flat_map(|(name, value)| [start, name, "\"\r\n\r\n", value, "\r\n"]).collect();
+    Request::post("/photos").header("content-type", "multipart/form-data; boundary=b").body(body + "--b--").unwrap()
+}
+
+/// Returns the text of the first element with this name in a response.
+#[track_caller]
+fn element<'a>(response: &'a Response<String>, name: &str) -> &'a str {
+    let rest = response.body().split_once(&format!("<{name}>")).unwrap_or_else(|| panic!("no {name}: {response:?}")).1;
+    rest.split('<').next().unwrap()
 }
 
 /// Adds the host and the length to a request, and returns its response.
