@@ -8,7 +8,7 @@
 //! A denial depends only on the request and the access policy, and therefore reveals nothing about the data.
 
 use axum::body::Body;
-use axum::http::header::AUTHORIZATION;
+use axum::http::header::{AUTHORIZATION, CONTENT_RANGE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use quorate_protocol::access::{AccessLevel, QuotaSubject, Resource};
 use quorate_protocol::types::TableName;
 use quorate_protocol::wire::FailureCode;
 
-use crate::error::{ApiError, ErrorCode};
+use crate::error::{ApiError, ErrorCode, bad_input};
 use crate::path;
 use crate::routes::Route;
 use crate::state::AppState;
@@ -174,6 +174,9 @@ pub(crate) async fn read_body(
     body: Body,
     limit: usize,
 ) -> Result<BufferedBody, ApiError> {
+    if parts.headers.contains_key(CONTENT_RANGE) {
+        return Err(bad_input("partial writes are not supported; omit Content-Range"));
+    }
     let buffered = state.read_body(body, limit, client_identity(parts)?).await?;
     reauthorize(state, parts)?;
     Ok(buffered)

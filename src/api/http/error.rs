@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorate_frontend::request_record;
 use quorate_model::registers::{WriteError, describe_outcome, outcome_name};
 use quorate_protocol::register::{Outcome, Revision};
-use quorate_protocol::types::WriteId;
+use quorate_protocol::types::{WriteId, shorten};
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, FailureCause, FailureCode, GetReply, StoredCopy};
@@ -141,6 +141,14 @@ impl ErrorCode {
 /// The minimum `Retry-After` of a 429 response, in seconds. One is enough because queues drain in milliseconds.
 const RETRY_AFTER_SECONDS_MIN: u32 = 1;
 
+/// The maximum length of a message. Half of it holds the longest list of valid names, with the remedy after it.
+const MESSAGE_BYTES_MAX: usize = 1_200;
+
+/// Returns a message for a client, without its middle if it is too long. Any message can quote the request.
+pub(crate) fn bounded(message: impl std::fmt::Display) -> String {
+    shorten(message.to_string(), MESSAGE_BYTES_MAX)
+}
+
 /// The error of a failed API request, which converts into an HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
@@ -260,7 +268,7 @@ impl ApiError {
     fn to_basic_json(&self) -> ErrorJson {
         ErrorJson {
             code: self.code.as_str(),
-            message: self.message.clone(),
+            message: bounded(&self.message),
             retryable: self.code.is_retryable(),
             stored: None,
             write_id: None,

@@ -237,6 +237,7 @@ impl OperationSpec {
                     .body(JSON, &schema_ref("RecordUpdate"))
             }
             (Route::Row | Route::Cell, "DELETE") => Self::write("Delete cells with all their versions", &DELETE)
+                .errors(&[ErrorCode::BodyTimedOut])
                 .returns("The number of deleted cells.", schemas.json_content::<DeleteResultJson>()),
             (Route::Cell, "PUT") => Self::value_write("Write a cell", &CELL_WRITE, schemas)
                 .body(OCTET_STREAM, &binary)
@@ -590,6 +591,7 @@ fn param_schema(values: ParamType) -> Json {
         ParamType::ExpiryTime => json!({"type": "string", "pattern": EXPIRY_TIME}),
         ParamType::Target => json!({"type": "string", "pattern": "^/v1/[!-~]+$"}),
         ParamType::Bytes => json!({"type": "string", "maxLength": SORT_KEY_BYTES_MAX}),
+        ParamType::NonEmptyBytes => json!({"type": "string", "minLength": 1, "maxLength": SORT_KEY_BYTES_MAX}),
         ParamType::Family => json!({"type": "string", "pattern": format!("^[a-z0-9_-]{{1,{FAMILY_BYTES_MAX}}}$")}),
         ParamType::Token => json!({"type": "string", "pattern": "^[A-Za-z0-9_-]+$"}),
         ParamType::WriteId => json!({"type": "string", "pattern": "^[0-9a-f]{32}$"}),

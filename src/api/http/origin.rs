@@ -18,11 +18,11 @@ use axum::http::Version;
 use axum::http::header::{HOST, ORIGIN, REFERER, USER_AGENT};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
+use quorate_protocol::types::excerpt;
 use quorate_protocol::wire::FailureCode;
 
 use crate::access::ListenerKind;
 use crate::error::{ApiError, bad_input};
-use crate::parameter_names::truncate;
 use crate::parameters::single_header;
 
 /// The header in which browsers report whether a page of another site caused the request.
@@ -62,7 +62,7 @@ impl OriginCheck {
         {
             let text = format!(
                 "cross-origin request from {:?} is not allowed; call the API from a program, without an Origin header",
-                truncate(origin)
+                excerpt(origin)
             );
             return Err(not_allowed(text));
         }
@@ -83,7 +83,7 @@ impl OriginCheck {
 
     fn check_host(&self, authority: &str) -> Result<(), ApiError> {
         let Some(name) = host_name(authority) else {
-            return Err(bad_input(format!("invalid Host header {:?}; send NAME or NAME:PORT", truncate(authority))));
+            return Err(bad_input(format!("invalid Host header {:?}; send NAME or NAME:PORT", excerpt(authority))));
         };
         if is_ip_literal(name) || self.hosts.iter().any(|host| host.eq_ignore_ascii_case(name)) {
             return Ok(());
@@ -91,7 +91,7 @@ impl OriginCheck {
         let text = format!(
             "the Host {:?} is not a name of this node; use an IP address or one of {}, or add it to http.hosts in \
              the node's configuration",
-            truncate(&name.to_ascii_lowercase()),
+            excerpt(name.to_ascii_lowercase()),
             self.hosts.join(", ")
         );
         Err(not_allowed(text))

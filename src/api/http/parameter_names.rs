@@ -5,11 +5,13 @@
 
 use percent_encoding::percent_decode_str;
 use quorate_model::scan::SCAN_LIMIT_MAX;
+use quorate_protocol::types::excerpt;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, TTL_MAX};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
 
 use self::ParamType::{
-    Bool, Bytes, EntityTags, ExpiryTime, Family, Integer, Millis, Number, Quorum, Target, Time, Token, WriteId,
+    Bool, Bytes, EntityTags, ExpiryTime, Family, Integer, Millis, NonEmptyBytes, Number, Quorum, Target, Time, Token,
+    WriteId,
 };
 use crate::error::{ApiError, bad_input};
 use crate::path::find_invalid_escape;
@@ -42,6 +44,8 @@ pub(crate) enum ParamType {
     Bool,
     /// Bytes of a key or sort key, percent-encoded.
     Bytes,
+    /// Like `Bytes`, with at least one byte.
+    NonEmptyBytes,
     /// The name of a column family.
     Family,
     /// Microseconds since the Unix epoch, or an RFC 3339 timestamp.
@@ -173,7 +177,7 @@ pub(crate) const RANGE: QuerySpec = QuerySpec {
     params: &[
         param("prefix", Bytes, "Returns only sort keys with this prefix."),
         param("from", Bytes, "Inclusive lower bound of the sort keys. Cannot be combined with `prefix`."),
-        param("until", Bytes, "Exclusive upper bound of the sort keys. Cannot be combined with `prefix`."),
+        param("until", NonEmptyBytes, "Exclusive upper bound of the sort keys. Cannot be combined with `prefix`."),
         param("limit", PAGE_SIZE, "Maximum number of items per page. Defaults to 100."),
         param("reverse", Bool, "If true, returns the items in descending order."),
         param("after", Token, "The `next` cursor from the previous page of the same range."),
@@ -393,7 +397,7 @@ impl QuerySpec {
 
     /// Returns the error for an unknown query parameter, with a list of the accepted ones.
     pub(crate) fn unknown_param(&self, name: &str) -> ApiError {
-        bad_input(format!("unknown query parameter {:?}; {}", truncate(name), self.describe_params()))
+        bad_input(format!("unknown query parameter {:?}; {}", excerpt(name), self.describe_params()))
     }
 
     fn describe_params(&self) -> String {
@@ -413,11 +417,4 @@ pub(crate) fn decode(text: &str) -> Result<String, ApiError> {
     }
     let decoded = percent_decode_str(text).decode_utf8();
     decoded.map(Into::into).map_err(|_| bad_input("the query is not valid UTF-8".to_owned()))
-}
-
-/// The maximum number of characters of client input that an error message echoes.
-const ECHO_CHARS_MAX: usize = 64;
-
-pub(crate) fn truncate(text: &str) -> String {
-    text.chars().take(ECHO_CHARS_MAX).collect()
 }

@@ -10,12 +10,12 @@ use bytes::Bytes;
 use quorate_model::expiry::Ttl;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
-use quorate_protocol::types::{Consistency, Strictness, TableName, WriteId};
+use quorate_protocol::types::{Consistency, Strictness, TableName, WriteId, excerpt};
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::wire::FailureCode;
 
 use crate::error::{ApiError, bad_input};
-use crate::parameter_names::{QuerySpec, decode, truncate};
+use crate::parameter_names::{QuerySpec, decode};
 use crate::path::parse_address;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
 use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
@@ -74,7 +74,7 @@ pub(crate) fn parse_quorum(name: &str, value: &str) -> Result<u8, ApiError> {
         Ok(number) if usize::from(number) <= REPLICAS_MAX => Ok(number),
         _ => Err(bad_input(format!(
             "{name} = {:?} is out of range; use 1 to N, the cluster's replication factor (at most {REPLICAS_MAX})",
-            truncate(value)
+            excerpt(value)
         ))),
     }
 }
@@ -83,7 +83,7 @@ pub(crate) fn parse_strictness(value: &str) -> Result<Strictness, ApiError> {
     match value {
         "strict" => Ok(Strictness::Strict),
         "sloppy" => Ok(Strictness::Sloppy),
-        _ => Err(bad_input(format!("quorum = {:?} is invalid; use strict or sloppy", truncate(value)))),
+        _ => Err(bad_input(format!("quorum = {:?} is invalid; use strict or sloppy", excerpt(value)))),
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn parse_bool(name: &str, value: &str) -> Result<bool, ApiError> {
     match value {
         "true" => Ok(true),
         "false" => Ok(false),
-        _ => Err(bad_input(format!("{name} = {:?} is invalid; use true or false", truncate(value)))),
+        _ => Err(bad_input(format!("{name} = {:?} is invalid; use true or false", excerpt(value)))),
     }
 }
 
@@ -100,14 +100,14 @@ pub(crate) fn parse_bool(name: &str, value: &str) -> Result<bool, ApiError> {
 pub(crate) fn parse_count(name: &str, value: &str, max: u16) -> Result<u16, ApiError> {
     match value.parse::<u16>() {
         Ok(count) if (1..=max).contains(&count) => Ok(count),
-        _ => Err(bad_input(format!("{name} = {:?} is out of range; use 1 to {max}", truncate(value)))),
+        _ => Err(bad_input(format!("{name} = {:?} is out of range; use 1 to {max}", excerpt(value)))),
     }
 }
 
 pub(crate) fn parse_timeout(value: &str) -> Result<Duration, ApiError> {
     match value.parse::<u32>() {
         Ok(millis) if (1..=BUDGET_MS_MAX).contains(&millis) => Ok(Duration::from_millis(u64::from(millis))),
-        _ => Err(bad_input(format!("timeout_ms = {:?} is out of range; use 1 to {BUDGET_MS_MAX}", truncate(value)))),
+        _ => Err(bad_input(format!("timeout_ms = {:?} is out of range; use 1 to {BUDGET_MS_MAX}", excerpt(value)))),
     }
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn parse_ttl(value: &str) -> Result<Duration, ApiError> {
     let invalid = || {
         bad_input(format!(
             "ttl_ms = {:?} is invalid; use a number of milliseconds, such as 3600000 for one hour",
-            truncate(value)
+            excerpt(value)
         ))
     };
     value.parse().map(Duration::from_millis).map_err(|_| invalid())
@@ -126,7 +126,7 @@ pub(crate) fn parse_ttl(value: &str) -> Result<Duration, ApiError> {
 pub(crate) fn set_expiry(ttl: &mut Option<Ttl>, name: &str, value: &str) -> Result<(), ApiError> {
     let parsed = match name {
         "ttl_ms" => Ttl::For(parse_ttl(value)?),
-        _ => value.parse().map_err(|error| bad_input(format!("{name} = {:?}: {error}", truncate(value))))?,
+        _ => value.parse().map_err(|error| bad_input(format!("{name} = {:?}: {error}", excerpt(value))))?,
     };
     match ttl.replace(parsed) {
         None => Ok(()),
@@ -158,7 +158,7 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
             }
             (_, Route::Items) if is_idempotent => ApiError::failed(
                 FailureCode::Unsupported,
-                format!("a touch cannot have a condition; nothing was done; remove the header {}", truncate(name)),
+                format!("a touch cannot have a condition; nothing was done; remove the header {}", excerpt(name)),
             ),
             (CONTEXT | WRITE_ID, Route::Items) => continue,
             (IF_MATCH | IF_NONE_MATCH, Route::Items) if parse_address(parts.uri.path())?.table().is_linearizable() => {
@@ -177,7 +177,7 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
                 format!(
                     "conditional requests are supported only with If-Match or If-None-Match, under /v1/kv, and for \
                      tables whose names end in .cas; nothing was done; use such a table, or remove the header {}",
-                    truncate(name)
+                    excerpt(name)
                 ),
             ),
         });
@@ -211,9 +211,9 @@ pub(crate) fn write_id_header(headers: &HeaderMap) -> Result<Option<WriteId>, Ap
 /// Parses the `Quorate-Attempt` header. Without it, the client may have sent its write ID before.
 pub(crate) fn attempt_header(headers: &HeaderMap) -> Result<Attempt, ApiError> {
     let Some(text) = single_header(headers, ATTEMPT)? else { return Ok(Attempt::Repeat) };
-    text.parse().map(numbered_attempt).map_err(|_| {
-        bad_input(format!("Quorate-Attempt = {:?} is out of range; use 1 to {}", truncate(text), u32::MAX))
-    })
+    text.parse()
+        .map(numbered_attempt)
+        .map_err(|_| bad_input(format!("Quorate-Attempt = {:?} is out of range; use 1 to {}", excerpt(text), u32::MAX)))
 }
 
 /// Returns the kind of the attempt with this number.

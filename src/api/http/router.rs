@@ -110,7 +110,7 @@ async fn dispatch(
     state: &Arc<AppState>,
     route: Option<Route>,
     mut parts: Parts,
-    body: Body,
+    mut body: Body,
 ) -> Result<Response, ApiError> {
     target::check(&parts)?;
     check_unsupported_headers(&parts)?;
@@ -124,6 +124,10 @@ async fn dispatch(
     access::authorize(state, route, &mut parts)?;
     if route.has_key() {
         target::unescape(&mut parts)?;
+    }
+    // These handlers read no body, so one that narrows the delete would be ignored.
+    if parts.method == Method::DELETE && matches!(route, Route::Range | Route::Row | Route::Cell | Route::Table) {
+        Box::pin(kv::read_value(state, &parts, std::mem::take(&mut body))).await?;
     }
     match route {
         Route::Items => kv::serve(state, &parts, body).await,

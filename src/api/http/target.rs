@@ -12,6 +12,7 @@
 use axum::http::request::Parts;
 use axum::http::uri::PathAndQuery;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+use quorate_protocol::types::excerpt;
 use quorate_protocol::wire::FailureCode;
 
 use crate::error::{ApiError, ErrorCode, bad_input};
@@ -33,8 +34,10 @@ pub(crate) fn check(parts: &Parts) -> Result<(), ApiError> {
         return Ok(());
     }
     let text = format!(
-        "the request was sent to {sent:.200} but arrived as {received:.200}; nothing was done; configure the proxy to \
-         pass the path and the query on unchanged"
+        "the request was sent to {} but arrived as {}; nothing was done; configure the proxy to pass the path and the \
+         query on unchanged",
+        excerpt(sent),
+        excerpt(received)
     );
     Err(ApiError::new(ErrorCode::TargetRewritten, text))
 }

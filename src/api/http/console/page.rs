@@ -11,7 +11,7 @@ use super::chart::Chart;
 use super::query::{Link, Query};
 use super::ring::Ring;
 use super::text::{Preview, label};
-use crate::error::ApiError;
+use crate::error::{ApiError, bounded};
 
 /// A page with its navigation bar, which depends on the request.
 #[derive(Template)]
@@ -149,7 +149,7 @@ impl Element {
 
     /// Creates a notice without commands, because an error can quote a key.
     pub(super) fn error(error: impl std::fmt::Display) -> Self {
-        Self::Notice(class_of(TextStyle::Bad), Sentence { spans: vec![escape_bytes(error.to_string().as_bytes())] })
+        Self::Notice(class_of(TextStyle::Bad), Sentence { spans: vec![escape_bytes(bounded(error).as_bytes())] })
     }
 
     pub(super) fn table(columns: &[TableColumn], rows: impl IntoIterator<Item = Vec<Cell>>) -> Self {

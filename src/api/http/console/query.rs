@@ -6,10 +6,10 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use quorate_protocol::types::excerpt;
 
 use super::{ROOT, bad_input};
 use crate::error::ApiError;
-use crate::parameter_names::truncate;
 use crate::path;
 
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
@@ -26,7 +26,7 @@ impl Query {
             let Some(name) = names.iter().copied().find(|known| *known == name && !fields.contains_key(known)) else {
                 return Err(bad_input(format!(
                     "unknown or repeated parameter {:?}; this page accepts {names:?}",
-                    truncate(name)
+                    excerpt(name)
                 )));
             };
             fields.insert(name, path::decode(&value.replace('+', " "), name)?);

@@ -122,7 +122,8 @@ pub(crate) struct OperationFields<'a> {
     sort_base64: Option<Cow<'a, str>>,
     #[serde(borrow, default)]
     value: Option<Cow<'a, str>>,
-    #[serde(borrow, default)]
+    #[serde(default, deserialize_with = "reject_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     context: Option<Cow<'a, str>>,
     #[serde(borrow, default)]
     write_id: Option<Cow<'a, str>>,
@@ -193,9 +194,10 @@ pub(crate) struct OperationFields<'a> {
     max: Option<i64>,
 }
 
-/// Deserializes a condition that may be omitted but not `null`, which a script produces when it has no revision.
+/// Deserializes a condition or context that may be omitted but not `null`, which a script produces when its read failed.
 fn reject_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
-    T::deserialize(deserializer).map(Some)
+    let message = "a context or condition cannot be null; pass the one from a read, or omit the field";
+    Option::deserialize(deserializer)?.ok_or_else(|| D::Error::custom(message)).map(Some)
 }
 
 /// Deserializes an optional integer. Also accepts forms such as `2.0`, which some JSON encoders use for all numbers.

@@ -15,7 +15,6 @@
 //! Requests for the items of linearizable tables continue in [`register`].
 
 use axum::body::{Body, HttpBody};
-use axum::http::header::CONTENT_RANGE;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
@@ -100,14 +99,15 @@ async fn write_with_id(
 }
 
 /// Reads the body of a write, which must be empty unless the method is PUT.
-pub(super) async fn read_value(state: &AppState, parts: &Parts, body: Body) -> Result<BufferedBody, ApiError> {
-    if parts.headers.contains_key(CONTENT_RANGE) {
-        return Err(bad_input("partial writes are not supported; omit Content-Range"));
-    }
+pub(crate) async fn read_value(state: &AppState, parts: &Parts, body: Body) -> Result<BufferedBody, ApiError> {
     let limit = match parts.method {
         Method::PUT => state.backend.value_bytes_max(),
         _ if body.size_hint().lower() == 0 => 0,
-        Method::DELETE => return Err(bad_input("a delete cannot have a body; use PUT to write a value")),
+        Method::DELETE => {
+            return Err(bad_input(
+                "a delete cannot have a body; select its target in the path, or use PUT to write a value",
+            ));
+        }
         _ => return Err(bad_input("a POST or PATCH of an item cannot have a body; use PUT to write a value")),
     };
     read_body(state, parts, body, limit).await

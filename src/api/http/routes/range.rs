@@ -97,6 +97,10 @@ fn parse_request(key: &Address, query: Option<&str>, timeout: Duration) -> Resul
         match name {
             "prefix" => bounds.0 = Some(path::decode(value, "prefix")?),
             "from" => bounds.1 = Some(path::decode(value, "lower bound")?),
+            // The request to the node has an empty bound in place of none.
+            "until" if value.is_empty() => {
+                return Err(bad_input("until is empty; pass a sort key, or omit it to read to the end"));
+            }
             "until" => bounds.2 = Some(path::decode(value, "upper bound")?),
             "limit" => request.limit = parameters::parse_count(name, &decode(value)?, RANGE_ITEMS_MAX)?,
             "reverse" => request.reverse = parameters::parse_bool("reverse", &decode(value)?)?,

@@ -19,7 +19,7 @@ use axum::response::Response;
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::json;
 use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordUpdate};
-use quorate_protocol::types::{Consistency, WriteId};
+use quorate_protocol::types::{Consistency, WriteId, excerpt};
 use quorate_protocol::wire::{FailureCode, GetRequest};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ use super::Route;
 use super::kv::write_id_or_new;
 use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, bad_input};
-use crate::parameter_names::{READ, RECORD_UPDATE, truncate};
+use crate::parameter_names::{READ, RECORD_UPDATE};
 use crate::parameters::{QueryParams, supplied_id};
 use crate::state::AppState;
 use crate::{path, reply};
@@ -113,8 +113,7 @@ pub(super) type RawObject<'a> = BTreeMap<String, &'a RawValue>;
 /// Parses the body of a `PUT`, which is an object of attributes.
 fn parse_put(body: &[u8]) -> Result<RecordUpdate, ApiError> {
     let attributes = serde_json::from_slice(body).map_err(|error| {
-        let error = error.to_string();
-        bad_input(format!("the body is not a JSON object of attributes ({error:.200}); send {{\"name\": \"value\"}}"))
+        bad_input(format!("the body is not a JSON object of attributes ({error}); send {{\"name\": \"value\"}}"))
     })?;
     replacement(&attributes)
 }
@@ -137,7 +136,7 @@ fn parse_patch(body: &[u8]) -> Result<RecordUpdate, ApiError> {
     }
 
     let invalid = |reason: &str| {
-        bad_input(format!(r#"invalid record update ({reason:.200}); send {{"set": {{"a": 1}}, "remove": ["b"]}}"#))
+        bad_input(format!(r#"invalid record update ({reason}); send {{"set": {{"a": 1}}, "remove": ["b"]}}"#))
     };
     // Serde would also accept an array of the fields.
     if !body.trim_ascii_start().starts_with(b"{") {
@@ -152,7 +151,7 @@ pub(super) fn partial_update(set: &RawObject<'_>, remove: &[String]) -> Result<R
     let mut changes = set_all(set)?;
     for name in remove {
         if set.contains_key(name) {
-            return Err(bad_input(format!("cannot both set and remove the attribute {:?}", truncate(name))));
+            return Err(bad_input(format!("cannot both set and remove the attribute {:?}", excerpt(name))));
         }
         changes.remove(name);
     }
@@ -168,7 +167,7 @@ fn set_all(attributes: &RawObject<'_>) -> Result<RecordUpdate, ApiError> {
                 AttributeValueError::InvalidJson(_) => FailureCode::BadInput,
                 AttributeValueError::TooDeep => FailureCode::TooLarge,
             };
-            ApiError::failed(code, format!("invalid attribute {:?}: {error}", truncate(name)))
+            ApiError::failed(code, format!("invalid attribute {:?}: {error}", excerpt(name)))
         })?;
         changes.set(name, value);
     }

@@ -20,7 +20,7 @@ use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::{Attempt, ItemStore as _};
 use quorate_model::registers::{self, RegisterStore as _, outcome_name};
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
-use quorate_protocol::types::{Address, Consistency, Expiry, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, WriteId, excerpt};
 use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -28,7 +28,7 @@ use serde::Serialize;
 use super::kv::{expiry_from_ttl, item_response, read_value};
 use crate::access::client_identity;
 use crate::error::{ApiError, ErrorBody, ErrorJson, bad_input};
-use crate::parameter_names::{DELETE, ITEM_POST, QuerySpec, READ, WRITE, decode, truncate};
+use crate::parameter_names::{DELETE, ITEM_POST, QuerySpec, READ, WRITE, decode};
 use crate::parameters::{QueryParams, check_table_options, context_header, parse_timeout, parse_ttl, supplied_id};
 use crate::path;
 use crate::preconditions::Preconditions;
@@ -262,5 +262,5 @@ fn parse_query(state: &AppState, parts: &Parts, address: &Address, spec: &QueryS
 }
 
 fn parse_integer(name: &str, value: &str) -> Result<i64, ApiError> {
-    value.parse().map_err(|_| bad_input(format!("{name} = {:?} is invalid; use a 64-bit integer", truncate(value))))
+    value.parse().map_err(|_| bad_input(format!("{name} = {:?} is invalid; use a 64-bit integer", excerpt(value))))
 }

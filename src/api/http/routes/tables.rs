@@ -171,7 +171,7 @@ async fn configure(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
 fn parse_settings(body: &[u8]) -> Result<SettingsChange, ApiError> {
     let invalid = |reason: &str| {
         let example = r#"{"conflicts": "siblings", "ttl_ms": 3600000, "versions": 1, "quorum": "strict"}"#;
-        let text = format!("invalid table settings ({reason:.200}); send an object with any fields of {example}");
+        let text = format!("invalid table settings ({reason}); send an object with any fields of {example}");
         bad_input(text)
     };
     // Serde would also accept an array of the fields.

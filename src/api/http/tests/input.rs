@@ -186,3 +186,48 @@ fn server_survives_input_that_is_not_http() {
     }
     server.send(&get("/healthz")).assert_status(200);
 }
+
+/// Regression test: the error for an unknown field of a batch repeated its whole name.
+#[test]
+fn error_quotes_a_bounded_part_of_its_input_and_keeps_the_remedy() {
+    let server = TestServer::open();
+    let huge = "x".repeat(100_000);
+    let long = &huge[..8_000];
+    let batch = |operation: String| call("POST", "/v1/batch").body(format!("[{operation}]"));
+    for (request, cause, remedy) in [
+        (batch(format!(r#"{{"{huge}": 1}}"#)), "unknown variant", "send a list"),
+        (batch(format!(r#"{{"get": {{"{huge}": 1}}}}"#)), "unknown field", "expected one of `table`"),
+        (batch(format!(r#"{{"get": {{"r": "{huge}"}}}}"#)), "invalid type", "send a list"),
+        (batch(format!(r#"{{"get": {{"table": "t", "key": "k", "quorum": "{huge}"}}}}"#)), "quorum", "use strict"),
+        (call("PATCH", "/v1/record/t/k").body(format!(r#"{{"{huge}": 1}}"#)), "unknown field", "expected `set`"),
+        (get(format!("/v1/range/t/k/{long}")), "invalid path", "use exactly"),
+        (get(format!("/v1/row/t/k/f/{long}")), "invalid row", "use /v1/row"),
+        (get(format!("/v1/keys/t/{long}")), "the path", "too many segments"),
+    ] {
+        let text = server.send(&request).text();
+        assert!(text.len() < 1_500 && text.contains(cause) && text.contains(remedy), "{cause}: {text}");
+    }
+    for page in ["node?name=", "table?table=t&after=", "bucket?bucket=", "tables?"] {
+        let response = get(format!("/console/{page}{long}")).send_to(server.address);
+        assert!(response.status >= 400 && !response.text().contains(&long[..1_000]), "{page}");
+    }
+}
+
+/// Regression test: each of these requests deleted or replaced more than it named.
+#[test]
+fn restriction_that_a_write_cannot_honor_is_refused() {
+    let server = TestServer::open();
+    server.send(&put("/v1/cell/t/k/f/c", "old")).assert_status(200);
+    let before = server.backend.items();
+    for path in ["/v1/range/t/k", "/v1/row/t/k", "/v1/cell/t/k/f/c", "/v1/tables/t"] {
+        server.send(&delete(path).body(r#"{"prefix": "a"}"#)).assert_bad_input(&["a delete cannot have a body"]);
+    }
+    for request in [put("/v1/cell/t/k/f/c", "a"), put("/v1/record/t/k", "{}"), call("POST", "/v1/values/t/k").body("a")]
+    {
+        server.send(&request.header("Content-Range", "bytes 1-1/3")).assert_bad_input(&["omit Content-Range"]);
+    }
+    let batch =
+        call("POST", "/v1/batch").body(r#"[{"put": {"table": "t", "key": "k", "value": "", "context": null}}]"#);
+    server.send(&batch).assert_bad_input(&["context or condition cannot be null"]);
+    assert!(server.backend.items() == before);
+}

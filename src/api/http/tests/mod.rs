@@ -6,6 +6,7 @@ mod cells;
 mod client;
 mod clock;
 mod console;
+mod empty_values;
 mod fake_monitor;
 mod headers;
 mod health;

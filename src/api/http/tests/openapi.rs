@@ -9,7 +9,7 @@ use super::TestServer;
 use super::client::{TestRequest, TestResponse, call};
 use crate::openapi;
 
-static DOCUMENT: LazyLock<Json> = LazyLock::new(|| serde_json::from_str(openapi::document()).unwrap());
+pub(super) static DOCUMENT: LazyLock<Json> = LazyLock::new(|| serde_json::from_str(openapi::document()).unwrap());
 
 /// Returns the `OpenAPI` operation that matches a request, if any.
 fn operation(call: &TestRequest) -> Option<&'static Json> {
@@ -30,7 +30,7 @@ fn segment_matches(expected: &str, part: &str) -> bool {
     expected == part || (expected.starts_with('{') && (!part.is_empty() || expected == "{sort}"))
 }
 
-fn param_names<'a>(operation: &'a Json, location: &str) -> Vec<&'a str> {
+pub(super) fn param_names<'a>(operation: &'a Json, location: &str) -> Vec<&'a str> {
     let parameters = operation["parameters"].as_array().unwrap().iter().filter(|parameter| parameter["in"] == location);
     parameters.map(|parameter| parameter["name"].as_str().unwrap()).collect()
 }
