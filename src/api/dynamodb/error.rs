@@ -1,7 +1,7 @@
 //! The errors of a request: those of its operation, and those of HTTP and signatures.
 
 use axum::http::StatusCode;
-use quorate_dynamodb::{Error, ErrorKind};
+use quorate_dynamodb::{Error, ErrorKind, bounded_message};
 use quorate_frontend::request_record::Outcome;
 use quorate_protocol::wire::{Failure, FailureCause, FailureCode};
 
@@ -76,7 +76,7 @@ impl RequestError {
         match self {
             Self::Rejected(_, message) => {
                 let name = format!("com.amazon.coral.service#{}", self.name());
-                serde_json::json!({ "__type": name, "message": message }).to_string().into_bytes()
+                serde_json::json!({ "__type": name, "message": bounded_message(message) }).to_string().into_bytes()
             }
             Self::Operation(error) => error.to_json(),
         }

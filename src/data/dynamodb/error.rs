@@ -1,20 +1,27 @@
 //! The errors of the API, with AWS's types and status codes.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Display};
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 use quorate_model::item_store::TimedItemStore;
 use quorate_model::registers::WriteError;
 use quorate_protocol::register::Revision;
+use quorate_protocol::types::{excerpt, shorten};
 use quorate_protocol::wire::FailureCode;
 use serde::Serialize;
 
 use crate::CancellationReason;
 use crate::value::Image;
 
-/// Maximum number of bytes of one input that a message repeats. The longest key fits.
-const EXCERPT_BYTES_MAX: usize = 2048;
+/// The maximum length of a message. Applications read the codes of up to 100 canceled actions from one.
+const MESSAGE_BYTES_MAX: usize = 2_560;
+
+/// Returns a message for a client, without its middle if it is too long. Any message can quote the request.
+#[must_use]
+pub fn bounded_message(message: &str) -> String {
+    shorten(message.to_owned(), MESSAGE_BYTES_MAX)
+}
 
 /// The type of an [`Error`]. Only [`Self::InternalServerError`] leaves the outcome of a write to one item open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -238,14 +245,14 @@ impl Error {
             #[serde(rename = "__type")]
             kind: String,
             #[serde(flatten)]
-            message: BTreeMap<&'a str, &'a str>,
+            message: BTreeMap<&'a str, String>,
             #[serde(rename = "Item", skip_serializing_if = "Option::is_none")]
             item: Option<&'a Image>,
             #[serde(rename = "CancellationReasons", skip_serializing_if = "<[_]>::is_empty")]
             reasons: &'a [CancellationReason],
         }
         let kind = format!("{}#{}", self.kind.namespace(), self.kind.name());
-        let message = BTreeMap::from([(self.kind.message_field(), self.message.as_str())]);
+        let message = BTreeMap::from([(self.kind.message_field(), bounded_message(&self.message))]);
         serde_json::to_vec(&Body { kind, message, item: self.item.as_ref(), reasons: &self.reasons })
             .expect("strings and items can always be serialized")
     }
@@ -317,25 +324,6 @@ fn describe_violation(value: Option<&dyn Display>, path: &str, rule: &dyn Displa
     format!("Value {value} at '{path}' failed to satisfy constraint: Member must {rule}")
 }
 
-/// Formats the start of an input for a message, so that a huge request does not cause a huge response.
-pub(crate) fn excerpt(input: &dyn Display) -> String {
-    struct Prefix(String);
-
-    impl fmt::Write for Prefix {
-        fn write_str(&mut self, text: &str) -> fmt::Result {
-            let end = text.floor_char_boundary(EXCERPT_BYTES_MAX - self.0.len());
-            self.0.push_str(&text[..end]);
-            if end == text.len() { Ok(()) } else { Err(fmt::Error) }
-        }
-    }
-
-    let mut prefix = Prefix(String::new());
-    if fmt::write(&mut prefix, format_args!("{input}")).is_err() {
-        prefix.0.push_str("...");
-    }
-    prefix.0
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -364,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn violations_are_counted_and_repeat_only_the_start_of_an_input() {
+    fn violations_are_counted_and_repeat_only_a_part_of_an_input() {
         let mut violations = Violations::default();
         violations.check_range(1, "segment", 1..=1);
         violations.check_range(0, "limit", 1..=100);
@@ -372,6 +360,6 @@ mod tests {
         let message = violations.finish().unwrap_err().message;
         assert!(message.starts_with("2 validation errors detected: Value '0' at 'limit' failed to satisfy"));
         assert!(message.ends_with("Member must have length less than or equal to 255"));
-        assert!(message.len() < 2 * EXCERPT_BYTES_MAX);
+        assert!(message.len() < 1_000);
     }
 }

@@ -51,7 +51,7 @@ pub mod value;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use error::{Error, ErrorKind};
+pub use error::{Error, ErrorKind, bounded_message};
 pub use injected_bug::InjectedBug;
 pub use items::REQUEST_TIMEOUT;
 pub use operations::{Call, DecodedRequest, Operation};

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use quorate_protocol::access::AccessLevel;
+use quorate_protocol::types::excerpt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -178,7 +179,7 @@ impl Operation {
     pub fn from_target(target: &str) -> Result<Self, Error> {
         let (service, name) = target.split_once('.').unwrap_or_default();
         Self::from_name(name).filter(|operation| operation.service() == service).ok_or_else(|| {
-            Error::new(ErrorKind::UnknownOperation, format!("The operation {target:.100} does not exist"))
+            Error::new(ErrorKind::UnknownOperation, format!("The operation {} does not exist", excerpt(target)))
         })
     }
 

@@ -36,8 +36,8 @@ use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes};
-use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{WallTime, WriteId};
+use quorate_protocol::types::{excerpt, limits::SORT_KEY_BYTES_MAX};
 use quorate_protocol::wire::{Failure, FailureCode, RANGE_ITEMS_MAX};
 use serde_json::{Value, json};
 
@@ -207,7 +207,7 @@ impl FromStr for Timestamp {
         }
         let since = humantime::parse_rfc3339_weak(text).ok().and_then(|t| t.duration_since(UNIX_EPOCH).ok());
         let micros = since.and_then(|since| u64::try_from(since.as_micros()).ok());
-        micros.map(Self).ok_or_else(|| CellError::InvalidTimestamp(text.chars().take(64).collect()))
+        micros.map(Self).ok_or_else(|| CellError::InvalidTimestamp(excerpt(text)))
     }
 }
 
@@ -442,8 +442,7 @@ fn parse_sort_key(sort: &[u8]) -> Option<(Column, Option<Timestamp>)> {
 }
 
 fn validate_family(name: &str) -> Result<&str, CellError> {
-    let truncated = || name.chars().take(FAMILY_BYTES_MAX).collect();
-    if is_valid_family(name) { Ok(name) } else { Err(CellError::InvalidFamily(truncated())) }
+    if is_valid_family(name) { Ok(name) } else { Err(CellError::InvalidFamily(excerpt(name))) }
 }
 
 fn is_valid_family(name: &str) -> bool {

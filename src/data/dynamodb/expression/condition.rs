@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use quorate_protocol::types::excerpt;
 
 use super::parser::{Check, Parsed, Parser, UPDATE_FUNCTIONS};
 use super::path::Path;
@@ -372,7 +373,8 @@ fn binary_function(parser: &mut Parser<'_>, name: &str, pair: Box<[Operand; 2]>)
                 && !ALL_TYPES.contains(&given.as_str())
             {
                 let valid = ALL_TYPES.join(",");
-                let reason = format!("Invalid attribute type name found; type: {given:.255}, valid types: {{{valid}}}");
+                let reason =
+                    format!("Invalid attribute type name found; type: {}, valid types: {{{valid}}}", excerpt(given));
                 parser.reject(Check::Operand, reason);
             }
             Predicate::HasType(pair)
@@ -494,7 +496,7 @@ fn check_bounds(parser: &mut Parser<'_>, low: &Value, high: &Value) {
 
 fn describe_bound(value: &Value) -> String {
     let text = match value {
-        Value::String(string) => format!("{string:.255}"),
+        Value::String(string) => excerpt(string),
         Value::Number(number) => number.to_string(),
         Value::Binary(bytes) => BASE64_STANDARD.encode(bytes.get(..255).unwrap_or(bytes)),
         _ => String::new(),

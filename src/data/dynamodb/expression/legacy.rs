@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_protocol::types::excerpt;
 use serde::Deserialize;
 
 use super::condition::{Comparator, ORDERED_TYPES, Operand, Predicate};
@@ -172,7 +173,7 @@ impl Expected {
             (_, _, Some(_), Some(_)) => "Value and AttributeValueList cannot be used together",
             (Some(_), Some(_), ..) => "Exists and ComparisonOperator cannot be used together",
             (Some(operator), None, None, None) if !matches!(operator, "NULL" | "NOT_NULL") => {
-                &format!("Value or AttributeValueList must be used with ComparisonOperator: {operator:.255}")
+                &format!("Value or AttributeValueList must be used with ComparisonOperator: {}", excerpt(operator))
             }
             (Some(operator), None, value, list) => return condition(operator, value.map(|value| vec![value]).or(list)),
             (None, _, None, Some(_)) => "AttributeValueList can only be used with a ComparisonOperator",
@@ -182,7 +183,7 @@ impl Expected {
             (None, Some(true), None, None) => "Value must be provided when Exists is true",
             (None, None, None, None) => "Value must be provided when Exists is null",
         };
-        Err(Error::invalid_parameter(format_args!("{reason} for Attribute: {attribute:.255}")))
+        Err(Error::invalid_parameter(format_args!("{reason} for Attribute: {}", excerpt(attribute))))
     }
 }
 
@@ -210,7 +211,7 @@ fn convert_conditions(parameter: &str, conditions: Vec<(String, LegacyCondition)
         let path = top_level(attribute)?;
         let member = || {
             let (initial, rest) = parameter.split_at(1);
-            format!("{}{rest}.{:.255}.member.comparisonOperator", initial.to_lowercase(), path.attribute)
+            format!("{}{rest}.{}.member.comparisonOperator", initial.to_lowercase(), excerpt(&path.attribute))
         };
         let operator = condition.comparison_operator.ok_or_else(|| Error::missing(&member()))?;
         if !OPERATORS.contains(&operator.as_str()) {

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use quorate_protocol::types::excerpt;
+
 use crate::value::{Item, Value};
 
 /// The name of an attribute or of an entry in a map. All uses of a placeholder share one.
@@ -38,10 +40,10 @@ impl Path {
 /// Formats the path as in AWS's messages. Names are truncated, because a short expression can repeat a very long one.
 impl fmt::Display for Path {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "[{:.255}", self.attribute)?;
+        write!(f, "[{}", excerpt(&self.attribute))?;
         for step in &self.steps {
             match step {
-                Step::Name(name) => write!(f, ", {name:.255}")?,
+                Step::Name(name) => write!(f, ", {}", excerpt(name))?,
                 Step::Index(index) => write!(f, ", [{index}]")?,
             }
         }

@@ -13,7 +13,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use quorate_model::registers::Snapshot;
-use quorate_protocol::types::{Address, Instant};
+use quorate_protocol::types::{Address, Instant, excerpt};
 use quorate_protocol::wire::GetReply;
 
 use super::page::{PAGE_BYTES, Page, PageBuilder, Select, VisibleItem, release_reads};
@@ -21,7 +21,6 @@ use super::range::{KeyRange, Position, check_start, read_range};
 use super::rows::Scope;
 use super::scan::Segment;
 use crate::capacity::{Capacity, IndexCapacity};
-use crate::error::excerpt;
 use crate::expression::{Comparison, KeyCondition, Projection};
 use crate::indexes::{
     self, Entry, IndexDefinition, IndexKind, IndexProjection, IndexStatus, ItemDigest, SORT_KEY_BYTES_KEPT,
@@ -250,8 +249,8 @@ fn no_such_index(name: &str) -> Error {
 /// Returns the distinct attributes among `names` that `index` does not show, as AWS lists them, unless there are none.
 fn not_shown<'a>(index: &IndexDefinition, schema: &KeySchema, names: impl Iterator<Item = &'a str>) -> Option<String> {
     let names: BTreeSet<_> = names.filter(|name| !index.shows(schema, name)).collect();
-    let names: Vec<_> = names.into_iter().map(|name| format!("{name:.255}")).collect();
-    (!names.is_empty()).then(|| format!("[{}]", excerpt(&names.join(", "))))
+    let names: Vec<_> = names.into_iter().map(excerpt).collect();
+    (!names.is_empty()).then(|| format!("[{}]", excerpt(names.join(", "))))
 }
 
 impl IndexPage {

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use quorate_model::json::format_time;
-use quorate_protocol::types::WallTime;
+use quorate_protocol::types::{WallTime, excerpt};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::{Value as Json, json};
 
-use crate::error::{Violations, excerpt};
+use crate::error::Violations;
 use crate::key::KeySchema;
 use crate::tables::catalog::CatalogEntry;
 use crate::tables::{TableDefinition, TableId, TableName};
@@ -264,7 +264,7 @@ impl StreamArn {
         let parsed = arn.rsplit_once("/stream/").and_then(|(table, label)| {
             Some(Self { table: TableName::from_arn(table.to_owned()).ok()?, label: label.to_owned() })
         });
-        parsed.ok_or_else(|| Error::validation(format!("Invalid StreamArn: {}", excerpt(&arn))))
+        parsed.ok_or_else(|| Error::validation(format!("Invalid StreamArn: {}", excerpt(arn))))
     }
 
     /// Returns the stream that the ARN names, and the key schema of its table.

@@ -1,11 +1,12 @@
 //! The parameters `KeySchema` and `AttributeDefinitions`, which describe the keys of tables and indexes.
 
+use quorate_protocol::types::excerpt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
 use super::TableDefinition;
 use crate::Error;
-use crate::error::{Violations, excerpt};
+use crate::error::Violations;
 use crate::key::{KeyAttribute, KeySchema, KeyType};
 
 /// Maximum length of the name of a key attribute or a projected attribute, as at AWS. It counts characters for the key
@@ -42,14 +43,14 @@ fn invalid(detail: &str) -> Error {
 }
 
 fn join<'a>(names: impl Iterator<Item = &'a String>) -> String {
-    excerpt(&names.map(String::as_str).collect::<Vec<_>>().join(", "))
+    excerpt(names.map(String::as_str).collect::<Vec<_>>().join(", "))
 }
 
 /// Checks the constraints of AWS's model on the `KeySchema` at `path`, which may have `length_max` elements.
 pub(super) fn check_keys(violations: &mut Violations, keys: &[KeySchemaElement], path: &str, length_max: usize) {
     let format = |key: &KeySchemaElement| {
         let role = if key.key_type == KeyRole::Hash { "HASH" } else { "RANGE" };
-        format!("KeySchemaElement(attributeName={:.255}, keyType={role})", key.attribute_name)
+        format!("KeySchemaElement(attributeName={}, keyType={role})", excerpt(&key.attribute_name))
     };
     let list = keys.iter().take(ATTRIBUTES_MAX).map(format).collect::<Vec<_>>().join(", ");
     violations.check_length(format_args!("[{list}]"), path, keys.len(), 1..=length_max);

@@ -4,10 +4,11 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
+use quorate_protocol::types::excerpt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::Error;
-use crate::error::{Violations, excerpt};
+use crate::error::Violations;
 
 /// Maximum length of a name, as at AWS.
 const NAME_BYTES_MAX: usize = 255;
@@ -62,7 +63,7 @@ impl TableName {
             Some(start) => Ok(Self { given: arn, start }),
             None => Err(Error::validation(format!(
                 "Invalid TableArn: Invalid ResourceArn provided as input {}",
-                excerpt(&arn)
+                excerpt(arn)
             ))),
         }
     }

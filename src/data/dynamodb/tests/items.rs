@@ -210,3 +210,56 @@ fn batch_get_stops_at_16_mib_and_returns_the_rest_as_a_request() {
     let second = cluster.call("BatchGetItem", json!({"RequestItems": first["UnprocessedKeys"]})).unwrap();
     assert_eq!(second, json!({"Responses": {"things": keys[40..42]}, "UnprocessedKeys": {}}));
 }
+
+#[test]
+fn empty_parameter_is_refused_instead_of_being_ignored() {
+    let cluster = cluster();
+    let item = sized_item("a", 10);
+    cluster.call("PutItem", put_request(&item)).unwrap();
+    let table = || json!({"TableName": "things"});
+    let delete = |more| json!({"TransactItems": [{"Delete": with(key_request("a"), &more)}]});
+    for (operation, request, empty) in [
+        ("PutItem", put_request(&key("a")), json!({"ConditionExpression": ""})),
+        ("PutItem", put_request(&key("a")), json!({"Expected": {"pk": {}}})),
+        ("DeleteItem", key_request("a"), json!({"ConditionExpression": " "})),
+        ("DeleteItem", key_request("a"), json!({"ReturnValues": ""})),
+        ("DeleteItem", table(), json!({"Key": {}})),
+        ("UpdateItem", key_request("b"), json!({"UpdateExpression": ""})),
+        ("GetItem", key_request("a"), json!({"ProjectionExpression": ""})),
+        ("GetItem", key_request("a"), json!({"AttributesToGet": []})),
+        ("Query", table(), json!({"KeyConditionExpression": ""})),
+        ("Query", table(), json!({"KeyConditions": {}})),
+        ("Scan", table(), json!({"FilterExpression": ""})),
+        ("Scan", table(), json!({"IndexName": ""})),
+        ("Scan", table(), json!({"Select": ""})),
+        ("Scan", table(), json!({"ExclusiveStartKey": {}})),
+        ("TransactWriteItems", json!({}), delete(json!({"ConditionExpression": ""}))),
+        ("TransactWriteItems", delete(json!({})), json!({"ClientRequestToken": ""})),
+        ("ListTables", json!({}), json!({"ExclusiveStartTableName": ""})),
+        ("ListStreams", json!({}), json!({"TableName": ""})),
+        ("ListStreams", json!({}), json!({"ExclusiveStartStreamArn": ""})),
+    ] {
+        let result = cluster.call(operation, with(request, &empty));
+        assert_eq!(super::failure(result), Some(ErrorKind::Validation), "{operation} {empty}");
+    }
+    assert_eq!(cluster.call("Scan", table()).unwrap()["Items"], json!([item]));
+}
+
+#[test]
+fn error_quotes_a_bounded_part_of_its_input() {
+    let cluster = cluster();
+    let huge = "x".repeat(60_000);
+    let names: serde_json::Map<_, _> = (0..1_000).map(|number| (format!("#name{number}"), json!("a"))).collect();
+    for (more, cause) in [
+        (json!({&huge: 1}), "is not supported"),
+        (json!({"AttributesToGet": [&huge, &huge]}), "Duplicate"),
+        (json!({"ProjectionExpression": "a", "ExpressionAttributeNames": names}), "unused"),
+        (json!({"ProjectionExpression": "a", "ExpressionAttributeNames": {&huge: "a"}}), "ExpressionAttributeNames"),
+    ] {
+        let body = cluster.call("GetItem", with(key_request("a"), &more)).unwrap_err().to_json();
+        let body = String::from_utf8(body).unwrap();
+        assert!(body.len() < 3_000 && body.contains(cause), "{cause}: {body}");
+    }
+    let body = crate::Error::validation(format!("cause {huge} remedy")).to_json();
+    assert!(body.len() < 3_000 && body.ends_with(br#"x remedy"}"#));
+}

@@ -6,7 +6,7 @@ use serde_json::value::RawValue;
 use crate::capacity::{Capacity, ConsumedCapacity, IndexCapacity, ReadConsistency, ReturnConsumedCapacity};
 use crate::items::Written;
 use crate::tables::TableName;
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, bounded_message};
 
 /// The part that one action had in the cancellation of its transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -42,7 +42,7 @@ impl CancellationReason {
             _ => return None,
         };
         let item = error.item.as_ref().map(|item| serde_json::to_string(item).expect("an item has strings as keys"));
-        Some(Self { code, message: Some(error.message.clone()), item })
+        Some(Self { code, message: Some(bounded_message(&error.message)), item })
     }
 }
 

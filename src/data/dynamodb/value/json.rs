@@ -13,13 +13,13 @@ use base64::Engine;
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use quorate_protocol::types::excerpt;
 use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{CONTAINER_BYTES, DEPTH_MAX, ELEMENT_BYTES, ITEM_BYTES_MAX, Item, NAME_BYTES_MAX, Number, Value};
 use crate::Error;
-use crate::error::excerpt;
 
 /// Maximum size of a value that is not part of an item. It is AWS's limit for all substitutions of a request.
 const OPERAND_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -344,7 +344,7 @@ impl<'de, T: Scalar> Visitor<'de> for SetDecoder<'_, T> {
             }
         }
         if has_duplicates {
-            let listed = excerpt(&listed.join(", "));
+            let listed = excerpt(listed.join(", "));
             return Err(invalid(format_args!("Input collection [{listed}] contains duplicates.")));
         }
         if set.is_empty() { Err(invalid(T::EMPTY_SET)) } else { Ok(set) }

@@ -5,8 +5,9 @@ use std::fmt;
 use std::io::Write;
 use std::str::FromStr;
 
+use quorate_protocol::types::excerpt;
+
 use crate::Error;
-use crate::error::excerpt;
 
 /// Maximum number of significant digits.
 const DIGITS_MAX: u8 = 38;
@@ -177,7 +178,7 @@ impl FromStr for Number {
     /// length of `text`, whatever the exponent is.
     fn from_str(text: &str) -> Result<Self, Error> {
         let invalid =
-            || Error::validation(format!("The parameter cannot be converted to a numeric value: {}", excerpt(&text)));
+            || Error::validation(format!("The parameter cannot be converted to a numeric value: {}", excerpt(text)));
         let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
         let exponent = exponent.parse::<i64>().map_err(|_| invalid())?;

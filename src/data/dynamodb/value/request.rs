@@ -9,12 +9,12 @@
 use std::borrow::Cow;
 use std::fmt::{self, Display};
 
+use quorate_protocol::types::excerpt;
 use serde::de::value::{BorrowedStrDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Expected, Unexpected, Visitor};
 
 use super::json::duplicate_key;
 use super::{DEPTH_MAX, Value};
-use crate::error::excerpt;
 use crate::{Error, ErrorKind};
 
 /// Maximum depth of the document, which bounds the stack. Each level of a value takes two, and the request a few more.
@@ -114,7 +114,7 @@ impl de::Error for DecodeError {
     fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
         match found {
             Unexpected::Unit => Self::new(Cause::Missing),
-            _ => Self::new(Cause::Malformed(format!("expected {expected}, found {}", excerpt(&found)))),
+            _ => Self::new(Cause::Malformed(format!("expected {expected}, found {}", excerpt(found)))),
         }
     }
 
@@ -124,11 +124,11 @@ impl de::Error for DecodeError {
 
     fn unknown_variant(variant: &str, expected: &'static [&'static str]) -> Self {
         let rule = format!("satisfy enum value set: [{}]", expected.join(", "));
-        Self::new(Cause::Constraint { value: excerpt(&variant), rule })
+        Self::new(Cause::Constraint { value: excerpt(variant), rule })
     }
 
     fn unknown_field(field: &str, _expected: &'static [&'static str]) -> Self {
-        Self::new(Cause::Unknown(excerpt(&field)))
+        Self::new(Cause::Unknown(excerpt(field)))
     }
 
     fn missing_field(field: &'static str) -> Self {
@@ -142,7 +142,7 @@ impl de::Error for DecodeError {
 
 impl From<DecodeError> for Error {
     fn from(DecodeError { cause, steps }: DecodeError) -> Self {
-        let path = excerpt(&steps.iter().rev().map(Step::to_string).collect::<Vec<_>>().join("."));
+        let path = excerpt(steps.iter().rev().map(Step::to_string).collect::<Vec<_>>().join("."));
         let place = if path.is_empty() { String::new() } else { format!(" at '{path}'") };
         match *cause {
             Cause::Malformed(detail) => Self::new(ErrorKind::Serialization, format!("Invalid JSON{place}: {detail}")),

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
+use quorate_protocol::types::{excerpt, limits::SORT_KEY_BYTES_MAX};
 
 /// The valid lengths of a bucket name in bytes.
 const BUCKET_BYTES: std::ops::RangeInclusive<usize> = 3..=63;
@@ -52,7 +52,7 @@ impl BucketName {
         if fits && is_end(bytes.first()) && is_end(bytes.last()) && !name.contains("..") && !is_address {
             return Ok(Self(name.to_owned()));
         }
-        Err(NameError::InvalidBucket(name.chars().take(*BUCKET_BYTES.end() + 1).collect()))
+        Err(NameError::InvalidBucket(excerpt(name)))
     }
 
     /// Returns the bucket name as a string slice.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::register::Condition;
+use quorate_protocol::types::excerpt;
 use quorate_protocol::wire::WritePurpose;
 
 use super::error::ObjectError;
@@ -63,7 +64,7 @@ pub fn validate_tag(key: &str, value: &str) -> Result<(), TagError> {
     let is_allowed = |c: char| c.is_alphanumeric() || (c.is_whitespace() && !c.is_control()) || PUNCTUATION.contains(c);
     let is_valid = |text: &str, max| text.encode_utf16().count() <= max && text.chars().all(is_allowed);
     if key.is_empty() || !is_valid(key, KEY_LENGTH_MAX) {
-        Err(TagError::InvalidKey(key.chars().take(KEY_LENGTH_MAX + 1).collect()))
+        Err(TagError::InvalidKey(excerpt(key)))
     } else if key.starts_with("aws:") {
         Err(TagError::ReservedKey)
     } else if !is_valid(value, VALUE_LENGTH_MAX) {

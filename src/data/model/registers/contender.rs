@@ -18,7 +18,7 @@
 use std::time::Duration;
 
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::{Expiry, Instant};
+use quorate_protocol::types::{Expiry, Instant, excerpt};
 use quorate_protocol::wire::FailureCode;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
@@ -358,7 +358,7 @@ impl<S: SpawningStore> Contender<S> {
     fn decode(&mut self, item: Result<Snapshot, S::Error>) -> Result<(), LockError<S::Error>> {
         let Snapshot { value, revision, .. } = item.map_err(LockError::Store)?;
         let value = value.map_or_else(|| Ok(LockValue::default()), |value| serde_json::from_slice(&value));
-        let value = value.map_err(|error| LockError::NotALock(error.to_string().chars().take(100).collect()))?;
+        let value = value.map_err(|error| LockError::NotALock(excerpt(error)))?;
         if value.queue.len() > ENTRIES_MAX
             || !value.queue.iter().all(|observed| LEASE_RANGE.contains(&observed.lease()))
         {
