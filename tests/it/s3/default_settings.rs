@@ -123,6 +123,12 @@ fn mc_manages_public_access_lifecycle_rules_and_versions_of_a_dev_cluster() {
 
 #[test]
 #[ignore = "soak-s3"]
+fn s5cmd_and_opentofu_copy_keys_with_spaces_and_pluses() {
+    run("AWS_ENDPOINT_URL=http://$ADDRESS sh -ex $APPLICATIONS/copy_keys.sh");
+}
+
+#[test]
+#[ignore = "soak-s3"]
 fn dvc_pulls_an_earlier_revision_from_a_version_aware_remote() {
     run(&format!("AWS_ENDPOINT_URL=http://$ADDRESS && {MC_ALIAS} && sh -ex $APPLICATIONS/dvc.sh"));
 }
