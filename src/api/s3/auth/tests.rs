@@ -212,8 +212,8 @@ async fn every_kind_of_signature_passes_every_check() {
     assert_eq!(route(&s3, week_old.form_v4()).await.status(), 204);
 }
 
-/// Regression test: the holder of a URL for one prefix could list all others, and that of a URL for the attributes of an
-/// object could download it.
+/// Regression test: the holder of a URL for one prefix could list all others, and that of a URL for the attributes of
+/// an object could download it.
 #[tokio::test]
 async fn version_2_url_is_refused_for_a_bucket_and_for_attributes() {
     let (_, s3) = open();

@@ -162,7 +162,7 @@ async fn message_names_the_element_and_the_rule_that_is_refused() {
     }
 }
 
-/// Regression test: an entry of `DeleteObjects` repeated its whole key and version ID, and other messages lost their end.
+/// Regression test: an entry of `DeleteObjects` repeated its whole key and version ID, and messages lost their end.
 #[tokio::test]
 async fn error_quotes_a_bounded_part_of_its_input_and_keeps_the_remedy() {
     let (_, s3) = with_objects().await;
