@@ -2,7 +2,7 @@
 //!
 //! Each segment is percent-encoded bytes and need not be UTF-8: `%2F` is a slash within a key, and `%00` is a zero
 //! byte. A `+` is a literal plus. Every address has a path, and two paths name the same item exactly if their segments
-//! decode to the same bytes. An empty sort key can be omitted or written as a trailing slash.
+//! decode to the same bytes. An empty sort key is omitted together with its slash.
 //!
 //! The `percent-encoding` crate leaves invalid escapes such as `%zz` unchanged. This module rejects them, because a
 //! client with a broken encoder would otherwise store values under keys that no correct client can find.
@@ -57,12 +57,16 @@ pub(crate) fn parse_address_under(root: &str, path: &str) -> Result<Address, Api
         return Err(bad_input(format!("the path has no key; {}", usage())));
     };
     let key = decode(key, "key")?;
-    let sort = decode(parts.next().unwrap_or_default(), "sort key")?;
+    let sort = parts.next();
     let extra = parts.count();
     if extra > 0 {
         return Err(bad_input(format!("the path has too many segments ({extra} extra); {}", usage())));
     }
-    address(table, key, sort)
+    // An unset variable would otherwise select another item of the key.
+    if sort == Some("") {
+        return Err(bad_input("the path ends with a slash; add the sort key, or omit the slash if the item has none"));
+    }
+    address(table, key, decode(sort.unwrap_or_default(), "sort key")?)
 }
 
 /// Parses `{root}/{table}/{key}` into an address with an empty sort key.

@@ -194,7 +194,7 @@ pub(crate) struct OperationFields<'a> {
     max: Option<i64>,
 }
 
-/// Deserializes a condition or context that may be omitted but not `null`, which a script produces when its read failed.
+/// Deserializes a condition or context that may be omitted but not `null`, which a script produces after a failed read.
 fn reject_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     let message = "a context or condition cannot be null; pass the one from a read, or omit the field";
     Option::deserialize(deserializer)?.ok_or_else(|| D::Error::custom(message)).map(Some)

@@ -16,6 +16,7 @@ fn invalid_item_path_is_rejected() {
         ("/v1/kv/t".to_owned(), 400, "bad_input", "no key"),
         ("/v1/kv/t/".to_owned(), 400, "bad_input", "the key is empty"),
         ("/v1/kv/t//s".to_owned(), 400, "bad_input", "the key is empty"),
+        ("/v1/kv/t/k/".to_owned(), 400, "bad_input", "add the sort key, or omit the slash"),
         ("/v1/kv//k".to_owned(), 400, "bad_input", "the table name is empty"),
         ("/v1/kv/T/k".to_owned(), 400, "bad_input", "'T'; use a-z 0-9 . _ -"),
         ("/v1/kv/a%2Fb/k".to_owned(), 400, "bad_input", "'/'; use"),
