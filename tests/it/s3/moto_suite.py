@@ -46,7 +46,11 @@ EXPECTED_FAILURES = {
     "the code of a denial is AccessDenied, as in Amazon S3, not 403": "test_s3_object_in_private_bucket",
     "a bucket ACL does not make objects readable, as in Amazon S3": "test_s3_object_in_public_bucket",
     "the policy of a form must cover each field, as in Amazon S3": "test_object_acl_with_presigned_post",
-    "a lifecycle rule needs an action, as in Amazon S3": "test_lifecycle_delete test_lifecycle_empty_configuration",
+    "a lifecycle rule needs an action, as in Amazon S3": """
+        test_lifecycle_delete test_lifecycle_empty_configuration test_lifecycle_multi""",
+    "a lifecycle rule needs no filter, as in MinIO": "test_lifecycle_with_filters",
+    "an empty Range is refused instead of selecting the whole object": """
+        test_request_partial_content_without_specifying_range_should_return_full_object""",
     "a checksum is returned with its type, as in Amazon S3": "test_get_attributes_checksum",
     "x-amz-object-attributes is required, as in Amazon S3": "test_get_attributes_last_modified",
     "an empty continuation token starts a listing, like any other empty marker": """

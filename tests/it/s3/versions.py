@@ -221,9 +221,10 @@ def check_write_grant_destroys_no_version():
     fail(403, "AccessDenied", writer.delete_object_tagging, **target, VersionId=current)
     for id in ids:
         assert "admin" in fail(403, "AccessDenied", writer.delete_object, **target, VersionId=id)["message"]
-    entries = [{"Key": "k", "VersionId": id} for id in [*ids, ""]]
+    entries = [{"Key": "k", "VersionId": id} for id in [*ids, ""]] + [{"Key": "k"}]
     result = writer.delete_objects(**bucket, Delete={"Objects": entries})
-    assert [(error["Code"], error["VersionId"]) for error in result["Errors"]] == [("AccessDenied", id) for id in ids]
+    errors = [(error["Code"], error["VersionId"]) for error in result["Errors"]]
+    assert errors == [("AccessDenied", id) for id in ids] + [("InvalidArgument", "")]
     ids.insert(0, result["Deleted"][0]["DeleteMarkerVersionId"])
     rules = {"Rules": [{"Status": "Enabled", "Filter": {}, "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}]}
     fail(403, "AccessDenied", writer.put_bucket_lifecycle_configuration, **bucket, LifecycleConfiguration=rules)
