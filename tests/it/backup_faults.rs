@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::json;
+
 use crate::backup_repository::write_and_back_up;
-use crate::support::backup::{Repository, Site, assert_same, elements};
+use crate::support::backup::{Repository, Site, assert_same, elements, random_bytes};
 use crate::support::s3_proxy::{S3Fault, S3Request};
 
 const FAULTS: [S3Fault; 4] = [
@@ -273,6 +275,30 @@ fn one_empty_listing_does_not_let_init_replace_a_repository() {
         let (code, log) = repository.proxied(repository.command("init")).inject(|_| fault.take());
         assert!(code == Some(1) && log.contains("config.json already exists"), "{log}");
     }
+}
+
+#[test]
+#[ignore = "system"]
+fn dynamodb_import_writes_only_what_it_has_verified() {
+    let site = Site::small_with_dynamodb();
+    site.run("access grant app admin dynamodb:*");
+    let tables = site.dynamodb();
+    let item = json!({ "id": { "S": "a" }, "data": { "S": hex::encode(random_bytes(0, 500)) } });
+    tables.create_table("Orders");
+    tables.create_table("Copy");
+    tables.call("PutItem", json!({ "TableName": "Orders", "Item": item })).unwrap();
+    let repository = site.host_repository("r");
+    let transfer = |line: &str| {
+        let command = repository.environment().args(line.split(' ')).arg("s3://store/export");
+        repository.proxied(command.env("AWS_ENDPOINT_URL_DYNAMODB", format!("http://{}", tables.http.address)))
+    };
+    transfer("dynamodb export Orders").expect_code(0);
+    let mut downloads = 0..;
+    let (code, log) = transfer("dynamodb import Copy").inject(|request| {
+        (request.downloads(".json.gz") && downloads.next() == Some(1)).then_some(S3Fault::FlippedBit)
+    });
+    assert!(code == Some(0) && downloads.start > 2, "{log}");
+    assert_eq!(tables.call("Scan", json!({ "TableName": "Copy" })).unwrap()["Items"], json!([item]));
 }
 
 /// A bucket with a default retention refuses an upload without a checksum.

@@ -331,9 +331,14 @@ impl Repository {
         self.with_env("QUORATE_BACKUP_KEY_FILE", "backup.key")
     }
 
+    /// Returns a command without arguments that has this repository's directory and variables.
+    pub(crate) fn environment(&self) -> CliCommand {
+        self.command.clone()
+    }
+
     /// Returns a `quorate backup` subcommand that has no cluster.
     pub(crate) fn command(&self, line: &str) -> CliCommand {
-        self.command.clone().arg("backup").args(line.split(' '))
+        self.environment().arg("backup").args(line.split(' '))
     }
 
     /// Runs a `quorate backup` subcommand that has no cluster, and asserts that it succeeds.

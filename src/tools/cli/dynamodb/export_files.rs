@@ -9,7 +9,9 @@
 //!
 //! The reader also takes data files that are uncompressed or in zstd, and all files as Windows text.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -24,6 +26,7 @@ use quorate_pki::files::FileAccess;
 use quorate_pki::text;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::backup::print_warning;
 use crate::input_format::{Compression, Decompressor, normalize_line, require_text};
@@ -50,6 +53,8 @@ pub(super) struct FileStore {
     pub(super) storage: Storage,
     /// The paths of the directories in [`EXPORTS`].
     exports: Vec<String>,
+    /// The hash of each range that has been read, by its file and its start.
+    range_hashes: RefCell<BTreeMap<(Path, u64), u128>>,
 }
 
 impl FileStore {
@@ -58,7 +63,8 @@ impl FileStore {
         ensure!(!is_file, "{location} is a file, but an export of DynamoDB is a directory with {SUMMARY}.json");
         let storage = Storage::connect(location, print_warning)?;
         let exports = storage.entries(EXPORTS).await?.directories;
-        Ok(Self { storage, exports: exports.iter().map(|name| format!("{EXPORTS}/{name}")).collect() })
+        let exports = exports.iter().map(|name| format!("{EXPORTS}/{name}")).collect();
+        Ok(Self { storage, exports, range_hashes: RefCell::default() })
     }
 
     /// Returns the full name of a file, for messages.
@@ -75,6 +81,19 @@ impl FileStore {
                 bail!("cannot read {}: it exceeds {} MiB", self.name(path), MANIFEST_BYTES_MAX >> 20)
             }
         }
+    }
+
+    /// Reads a range of a data file, which must equal any earlier read of it. Only the end of a file shows that it is
+    /// intact, so an import would otherwise write the items of a corrupt download.
+    async fn read_range(&self, path: &Path, range: Range<u64>) -> anyhow::Result<Bytes> {
+        for _ in 0..2 {
+            let bytes = self.storage.read_range(path.as_ref(), range.clone()).await?;
+            let hash = xxh3_128(&bytes);
+            if *self.range_hashes.borrow_mut().entry((path.clone(), range.start)).or_insert(hash) == hash {
+                return Ok(bytes);
+            }
+        }
+        bail!("the file has changed since it was verified; check the storage")
     }
 
     /// Replaces a file atomically and durably.
@@ -342,7 +361,7 @@ impl<'a> DataReader<'a> {
             ensure!(searched <= LINE_BYTES_MAX, "the line exceeds {} MiB, which no item needs", LINE_BYTES_MAX >> 20);
             if self.input.is_empty() && self.offset < self.size {
                 let end = self.size.min(self.offset + READ_BYTES);
-                self.input = self.store.storage.read_range(self.path.as_ref(), self.offset..end).await?;
+                self.input = self.store.read_range(&self.path, self.offset..end).await?;
                 self.md5.update(&self.input);
                 if self.offset == 0 {
                     self.decompressor = Decompressor::new(Compression::detect(&self.input)?)?;
