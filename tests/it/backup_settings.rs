@@ -44,7 +44,7 @@ fn exact_restore_stores_weaker_settings_after_values_that_exceed_them() {
     smaller.launch_with(&["--replicas", "1"]);
     let restore = repository.command("restore latest --exact-bucket-config --yes");
     let restore = restore.env("QUORATE_PROFILE", smaller.path("admin.toml")).run().expect_code(0);
-    restore.expect_stderr(&["read_quorum=1 is not restored", "another replication factor"]);
+    restore.expect_stderr(&["write_quorum=3 is not restored", "another replication factor"]);
 }
 
 /// Starts a cluster with a DynamoDB table that has an index, a TTL, a stream and 200 items.

@@ -241,7 +241,7 @@ class AsyncTable:
     ) -> Listing[tuple[bytes, Item]]:
         """Yields the sort keys and items under `key` in order: those with `prefix`, or `start <= sort < stop`."""
         query = self._endpoint.read_options | _bounds(prefix, start, stop) | {"reverse": reverse}
-        # A node takes an empty upper bound for none.
+        # No sort key is below an empty upper bound, which a node refuses.
         if query.get("until") == b"":
             limit = 0
         path = self._endpoint.path("range", key)

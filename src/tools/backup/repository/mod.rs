@@ -14,8 +14,8 @@
 //! Names only say which files to try. A backup or a marker counts once its content has been authenticated and is bound
 //! to this repository. Other files are reached only through those, by names with a random part.
 //!
-//! No file counts as corrupt or absent on a single answer: see [`Storage`]. A file that is still listed after it was not
-//! found is unusable, and not deleted.
+//! No file counts as corrupt or absent on a single answer: see [`Storage`]. A file that is still listed after it was
+//! not found is unusable, and not deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,9 +3,9 @@
 //! No file refers to one in another directory. Every operation therefore lists and checks one partition at a time, and
 //! never needs a list of the whole repository in memory.
 //!
-//! A command that finds a corrupt or unreadable file flags it as *suspect*, with an empty file `NAME.suspect`. Later commands read a
-//! suspect file before they rely on it. The flag decides nothing else, so it needs no authentication, and a file that
-//! was replaced from a copy is usable again.
+//! A command that finds a corrupt or unreadable file flags it as *suspect*, with an empty file `NAME.suspect`. Later
+//! commands read a suspect file before they rely on it. The flag decides nothing else, so it needs no authentication,
+//! and a file that was replaced from a copy is usable again.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,11 +5,12 @@ use std::{env, fmt, fs};
 
 use object_store::client::HttpClient;
 use object_store::{ClientConfigKey, ClientOptions};
+use quorate_pki::text;
 use reqwest::Certificate;
 use reqwest::redirect::Policy;
 
-/// Creates a client that also trusts the certificates in `AWS_CA_BUNDLE`. Of `options`, it uses the two time limits, and
-/// the permission for HTTP.
+/// Creates a client that also trusts the certificates in `AWS_CA_BUNDLE`. Of `options`, it uses the two time limits
+/// and the permission for HTTP.
 ///
 /// Unlike the client of `object_store`, it follows no redirect, which would send a session token to another host.
 pub fn http_client(options: &ClientOptions) -> Result<HttpClient, Box<dyn Error + Send + Sync>> {
@@ -29,7 +30,8 @@ pub fn http_client(options: &ClientOptions) -> Result<HttpClient, Box<dyn Error 
     if let Some(path) = env::var_os("AWS_CA_BUNDLE") {
         let invalid = |reason: &dyn fmt::Display| format!("invalid AWS_CA_BUNDLE {}: {reason}", path.display());
         let pem = fs::read(&path).map_err(|error| invalid(&error))?;
-        let roots = Certificate::from_pem_bundle(&pem).map_err(|error| invalid(&error))?;
+        let roots =
+            Certificate::from_pem_bundle(text::decode_lossy(&pem).as_bytes()).map_err(|error| invalid(&error))?;
         if roots.is_empty() {
             return Err(invalid(&"it has no certificate in PEM format").into());
         }

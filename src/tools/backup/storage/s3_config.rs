@@ -65,8 +65,8 @@ impl S3Config {
         }
         if !has_value(ROLE_VARIABLE, "true") && endpoint.is_some_and(|url| !is_amazon_s3(&url)) {
             return Err(format!(
-                "no access key; {SET_KEYS}; the endpoint is not Amazon S3, so it gets the credentials of this machine's \
-                 role only with {ROLE_VARIABLE}=true"
+                "no access key; {SET_KEYS}; the endpoint is not Amazon S3, so it gets the credentials of this \
+                 machine's role only with {ROLE_VARIABLE}=true"
             ));
         }
         if has_value("AWS_EC2_METADATA_DISABLED", "true") && config.uses_metadata_service() {
