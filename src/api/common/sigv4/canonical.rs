@@ -48,8 +48,9 @@ impl SignedRequest<'_> {
         let sent = self.head.uri.path();
         let decoded = url_decode_bytes(sent);
         let canonical = Cow::from(percent_encode(&decoded, ESCAPED_IN_PATH));
-        // Some clients sign the path as they send it, for example with `=` unescaped. Both forms name the same key.
-        matches_path(&canonical) || (sent != canonical && matches_path(sent))
+        // Some clients sign the path as they send it, for example with `=` unescaped. Both forms name the same key,
+        // unless the path has a `+`, by which such a client may mean a plus.
+        matches_path(&canonical) || (sent != canonical && !sent.contains('+') && matches_path(sent))
     }
 
     fn hash(&self, signature: &Signature<'_>, path: &str) -> String {

@@ -245,6 +245,7 @@ async fn signature_tells_a_space_in_the_path_from_a_plus() {
         ("a%20b", "a+b", "space"),
         ("a%2Bb", "a+b", "SignatureDoesNotMatch"),
         ("a+b", "a%2Bb", "SignatureDoesNotMatch"),
+        ("a+b", "a+b", "SignatureDoesNotMatch"),
     ] {
         let headers = [("host", "localhost"), ("x-amz-date", &date)];
         let target = format!("GET\n/photos/{signed}\n");
