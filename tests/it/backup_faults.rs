@@ -16,6 +16,12 @@ const FAULTS: [S3Fault; 4] = [
 ];
 const PRUNE: &str = "prune --keep-last 2";
 
+/// Returns the fault that makes a listing empty or a download corrupt.
+fn wrong_content(request: &S3Request) -> Option<S3Fault> {
+    let fault = if request.is_listing() { S3Fault::Body("<ListBucketResult/>") } else { S3Fault::FlippedBit };
+    request.download_path().and(Some(fault))
+}
+
 /// A repository with three backups, which each run of a command finds in the same state.
 struct Scenario {
     source: Site,
@@ -89,33 +95,25 @@ impl Scenario {
     /// Runs `line` once for each of its calls and each fault, which hits only that call. Every run must succeed, and
     /// pass `check`.
     fn fail_each_call(&mut self, line: &str, mut check: impl FnMut(&mut Self, &str)) {
-        let mut runs = 0;
         for position in 0.. {
-            let mut faults = FAULTS.to_vec();
-            let mut next = 0;
-            while let Some(&fault) = faults.get(next) {
+            // The last run gets a wrong answer that looks like a success.
+            for fault in FAULTS.map(Some).into_iter().chain([None]) {
                 let mut calls = 0..;
-                let mut hit = None;
                 let (code, log) = self.run(line, |request| {
-                    (calls.next() == Some(position)).then(|| {
-                        hit = Some((request.head().to_owned(), request.is_listing(), request.downloads("")));
-                        fault
-                    })
+                    if calls.next() != Some(position) {
+                        return None;
+                    }
+                    let fault = fault.or_else(|| wrong_content(request));
+                    println!("{fault:?} for call {position}: {}", request.head().lines().next().unwrap_or_default());
+                    fault
                 });
-                let Some((head, is_listing, is_download)) = hit else {
-                    assert!(position >= 10, "`{line}` made only {position} calls");
-                    return println!("`{line}` made {position} calls, and passed {runs} runs");
-                };
-                println!("{fault:?} for call {position}: {}", head.lines().next().unwrap_or_default());
                 // All test clusters have a token with the same ID, which a restore leaves as it is.
                 let has_warning = log.lines().any(|line| line.starts_with("warning") && !line.contains("credential"));
                 assert!(code == Some(0) && !has_warning, "{log}");
                 check(self, &log);
-                if next == 0 && is_download {
-                    faults.push(if is_listing { S3Fault::Body("<ListBucketResult/>") } else { S3Fault::FlippedBit });
+                if calls.start <= position {
+                    return assert!(position >= 10, "`{line}` made only {position} calls");
                 }
-                next += 1;
-                runs += 1;
             }
         }
     }
@@ -157,7 +155,10 @@ fn prune_survives_a_fault_of_each_call() {
     let remaining = scenario.files();
     assert!(remaining.len() + 1 < scenario.original.len());
     scenario.fail_each_call(PRUNE, |scenario, _| {
-        assert_eq!(scenario.files(), remaining);
+        // A file that a listing has omitted stays until the next run.
+        let files = scenario.files();
+        assert!(remaining.iter().all(|file| files.contains(file)), "{files:?}");
+        assert_eq!(scenario.manifests().len(), 2);
         scenario.assert_restorable(&scenario.backups.clone()[1..]);
     });
 }
