@@ -2,8 +2,8 @@
 //!
 //! The first of these kinds to which an option belongs decides:
 //!
-//! 1. AWS or `MinIO` would apply it to this operation, but Quorate lacks the feature ([`LIMITED`],
-//!    [`MINIO_PARAMETERS`]). It is refused, unless its value asks for what the server does anyway.
+//! 1. AWS or another server would apply it to this operation, but Quorate lacks the feature ([`LIMITED`],
+//!    [`FOREIGN_PARAMETERS`]). It is refused, unless its value asks for what the server does anyway.
 //! 2. The operation lists it. The handler evaluates it.
 //! 3. It narrows the request to another target, or is the cursor of another listing, or a condition or range of a
 //!    write. It is refused, because the request would do more without it.
@@ -41,16 +41,22 @@ const RESPONSE_HEADERS: &[&str] = &[
     "x-amz-mp-parts-count", "x-amz-object-size", "x-amz-replication-status", "x-amz-request-charged",
     "x-amz-request-id", "x-amz-restore", "x-amz-tagging-count", "x-amz-version-id",
 ];
-/// The headers that narrow a write. HTTP lets a server ignore the conditions and the range of a read.
-pub(super) const WRITE_RESTRICTIONS: &[&str] = &["if-", "content-range", "x-amz-copy-source-range"];
+/// The headers that narrow a write, also at other services with this API. HTTP lets a server ignore the conditions and
+/// the range of a read.
+#[rustfmt::skip]
+pub(super) const WRITE_RESTRICTIONS: &[&str] = &[
+    "if-", "content-range", "x-amz-copy-source-range", "cf-copy-destination-if-", "x-cos-forbid-overwrite",
+    "x-goog-copy-source", "x-goog-if-", "x-oss-forbid-overwrite",
+];
 /// The parameters that select a target within an object.
 pub(super) const SELECTORS: &[&str] = &["partNumber", "uploadId", "versionId"];
 /// The cursors of the two listings of objects. A client that pages with the wrong one would never end.
 const CURSORS: &[&str] = &["continuation-token", "marker", "start-after"];
 /// The prefix of the headers, parameters and form fields with which `MinIO` extends the API.
 pub(super) const MINIO_PREFIX: &str = "x-minio-";
-/// The other parameters that select a feature of `MinIO`, each with the operation for which it would be mistaken.
-const MINIO_PARAMETERS: &[(&str, &str)] = &[
+/// The parameters that select a feature of `MinIO` or Ceph, each with the operation for which it would be mistaken.
+const FOREIGN_PARAMETERS: &[(&str, &str)] = &[
+    ("append", "PutObject"),
     ("events", "ListBuckets"),
     ("events", "ListObjects"),
     ("lambdaArn", "GetObject"),
@@ -199,14 +205,14 @@ impl Operation {
         if SUBRESOURCES.contains(&name) || self.is_narrowed_by(&lower_case) {
             return false;
         }
-        if lower_case.starts_with(MINIO_PREFIX) || MINIO_PARAMETERS.contains(&(name, self.name)) {
+        if lower_case.starts_with(MINIO_PREFIX) || FOREIGN_PARAMETERS.contains(&(name, self.name)) {
             return false;
         }
         if CURSORS.contains(&name) && matches!(self.name, "ListObjects" | "ListObjectsV2") {
             return value.is_empty();
         }
         // A write to a bucket has a selector if the key in its path was empty.
-        if SELECTORS.iter().any(|selector| selector.eq_ignore_ascii_case(name)) {
+        if SELECTORS.iter().any(|selector| selector.eq_ignore_ascii_case(&name.replace(['-', '_'], ""))) {
             return self.method.is_safe() && matches!(self.scope, Scope::Service | Scope::Bucket);
         }
         // Links to objects carry all kinds of parameters for caches or analytics.

@@ -19,6 +19,7 @@ use crate::address::{AddressingStyle, S3Address};
 use crate::error::{S3Result, s3_error};
 use crate::objects::ATTRIBUTES;
 use crate::operations::SUBRESOURCES;
+use crate::options::SELECTORS;
 use crate::query::Query;
 use crate::state::S3Shared;
 
@@ -109,7 +110,9 @@ fn string_to_sign(request: &Parts, address: &S3Address, query: &Query) -> Vec<u8
     signed.push(request.uri.path().as_bytes());
     for (number, name) in SIGNED_SUBRESOURCES.into_iter().filter(|name| query.contains(name)).enumerate() {
         signed.extend([if number == 0 { "?" } else { "&" }, name].map(str::as_bytes));
-        if let Some(value) = query.get(name) {
+        // A parameter that takes a value keeps its equals sign even if the value is empty.
+        let takes_value = name.starts_with("response-") || SELECTORS.contains(&name);
+        if let Some(value) = if takes_value { query.sent(name) } else { query.get(name) } {
             signed.extend(["=", value].map(str::as_bytes));
         }
     }

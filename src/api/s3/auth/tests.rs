@@ -233,6 +233,14 @@ async fn version_2_url_is_refused_for_a_bucket_and_for_attributes() {
     }
 }
 
+#[tokio::test]
+async fn version_2_url_with_an_empty_version_is_refused_for_that() {
+    let (_, s3) = open();
+    let target = "/photos/cat?versionId=";
+    let signer = Signer::at(wall_clock().as_millis() / 1_000);
+    assert_refused(&s3, signer.presign_v2("DELETE", target, target), "versionId is empty").await;
+}
+
 /// A URL for the key `a+b` must not reach the key `a b`, nor the reverse.
 #[tokio::test]
 async fn signature_tells_a_space_in_the_path_from_a_plus() {

@@ -89,7 +89,8 @@ pub(super) fn evaluate_read(headers: &HeaderMap, info: &ObjectInfo) -> ReadCondi
 pub(super) fn check_copy_source(headers: &HeaderMap, info: &ObjectInfo) -> S3Result<()> {
     for name in [COPY.modified_since, COPY.unmodified_since] {
         if let Some(text) = header_text(headers, name).filter(|text| parse_date(text).is_none()) {
-            return Err(invalid_argument(name, text, "invalid date; use the format Mon, 02 Nov 2026 08:00:00 GMT"));
+            let message = format!("invalid date in {name}; use the format Mon, 02 Nov 2026 08:00:00 GMT");
+            return Err(invalid_argument(name, text, &message));
         }
     }
     match COPY.evaluate(headers, info) {
@@ -117,7 +118,7 @@ pub(super) fn etag_condition(text: &str) -> S3Result<ObjectCondition> {
     match unquote(text) {
         "*" => Ok(ObjectCondition::Present),
         etag if etag.is_empty() || etag.contains(['"', ',']) => {
-            Err(s3_error!(InvalidArgument, "invalid condition; specify one strong ETag or *"))
+            Err(s3_error!(InvalidArgument, "invalid If-Match or ETag condition; specify one strong ETag or *"))
         }
         etag => Ok(ObjectCondition::ETag(etag.to_owned())),
     }

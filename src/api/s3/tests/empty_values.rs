@@ -55,7 +55,8 @@ const HEADERS: [(Outcome, &str); 3] = [
          x-amz-object-lock-legal-hold x-amz-object-lock-mode x-amz-object-ownership x-amz-server-side-encryption \
          x-amz-server-side-encryption-customer-key x-amz-source-expected-bucket-owner x-amz-tagging-directive \
          x-amz-trailer x-amz-write-offset-bytes x-minio-extract x-minio-force-create x-minio-force-delete \
-         x-minio-source-mtime",
+         x-minio-source-mtime cf-copy-destination-if-match x-cos-forbid-overwrite x-goog-copy-source \
+         x-goog-if-generation-match x-oss-forbid-overwrite",
     ),
     (
         Absent,
