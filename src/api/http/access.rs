@@ -8,7 +8,7 @@
 //! A denial depends only on the request and the access policy, and therefore reveals nothing about the data.
 
 use axum::body::Body;
-use axum::http::header::{AUTHORIZATION, CONTENT_RANGE};
+use axum::http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_RANGE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
@@ -176,6 +176,9 @@ pub(crate) async fn read_body(
 ) -> Result<BufferedBody, ApiError> {
     if parts.headers.contains_key(CONTENT_RANGE) {
         return Err(bad_input("partial writes are not supported; omit Content-Range"));
+    }
+    if parts.headers.get_all(CONTENT_ENCODING).iter().any(|encoding| encoding != "identity") {
+        return Err(bad_input("a body is never decoded; send the bytes to store, and omit Content-Encoding"));
     }
     let buffered = state.read_body(body, limit, client_identity(parts)?).await?;
     reauthorize(state, parts)?;

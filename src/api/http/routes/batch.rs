@@ -116,9 +116,11 @@ pub(crate) struct OperationFields<'a> {
     key: Option<Cow<'a, str>>,
     #[serde(borrow, default)]
     key_base64: Option<Cow<'a, str>>,
-    #[serde(borrow, default)]
+    #[serde(default, deserialize_with = "reject_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     sort: Option<Cow<'a, str>>,
-    #[serde(borrow, default)]
+    #[serde(default, deserialize_with = "reject_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     sort_base64: Option<Cow<'a, str>>,
     #[serde(borrow, default)]
     value: Option<Cow<'a, str>>,
@@ -194,9 +196,9 @@ pub(crate) struct OperationFields<'a> {
     max: Option<i64>,
 }
 
-/// Deserializes a condition or context that may be omitted but not `null`, which a script produces after a failed read.
+/// Deserializes a field that may be omitted but not `null`, which a script produces after a failed read.
 fn reject_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
-    let message = "a context or condition cannot be null; pass the one from a read, or omit the field";
+    let message = "a sort key, context or condition cannot be null; give it a value, or omit the field";
     Option::deserialize(deserializer)?.ok_or_else(|| D::Error::custom(message)).map(Some)
 }
 

@@ -230,5 +230,8 @@ fn restriction_that_a_write_cannot_honor_is_refused() {
     let batch =
         call("POST", "/v1/batch").body(r#"[{"put": {"table": "t", "key": "k", "value": "", "context": null}}]"#);
     server.send(&batch).assert_bad_input(&["context or condition cannot be null"]);
+    let batch = call("POST", "/v1/batch").body(r#"[{"delete": {"table": "t", "key": "k", "sort": null}}]"#);
+    server.send(&batch).assert_bad_input(&["sort key"]);
+    server.send(&put("/v1/kv/t/k", "a").header("Content-Encoding", "gzip")).assert_bad_input(&["Content-Encoding"]);
     assert!(server.backend.items() == before);
 }
