@@ -60,7 +60,7 @@ class Host:
 
     def __init__(self, url: str, runtime: Runtime, *, is_discovered: bool = False) -> None:
         parts = urlsplit(url)
-        if not parts.hostname or not re.fullmatch(r"https?://[^/?#@]+/?", url):
+        if not parts.hostname or not re.fullmatch(r"https?://[^/?#@]{1,300}/?", url):
             # The URL is not quoted, because it may contain credentials.
             raise ValueError("invalid URL; use http://HOST:PORT or https://HOST:PORT, without credentials or a path")
         self.url = url

@@ -124,6 +124,7 @@ pub(crate) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
     let mut has_trailer = false;
     let mut lines = 0;
     let mut is_line_start = true;
+    let mut has_content = false;
     let mut used_tables = BTreeSet::new();
     let unreadable = "the input is unreadable, truncated or corrupt; copy it again";
     while (&mut input).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut chunk).context(unreadable)? > 0 {
@@ -131,8 +132,9 @@ pub(crate) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
             require_text(&chunk)?;
         }
         normalize_line(&mut chunk);
+        let is_blank = chunk.trim_ascii().is_empty();
+        has_content |= !is_blank;
         if has_trailer {
-            let is_blank = chunk.trim_ascii().is_empty();
             ensure!(is_blank, "unexpected data after the end of the export; import each export separately");
         } else if is_line_start && is_envelope_line(&chunk) {
             let line = serde_json::from_slice(&chunk);
@@ -166,7 +168,7 @@ pub(crate) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
         is_line_start = chunk.ends_with(b"\n");
         chunk.clear();
     }
-    ensure!(header.is_some() || lines > 0, "the input is empty; check the command that produced it");
+    ensure!(has_content, "the input is empty; check the command that produced it");
     ensure!(header.is_none() || has_trailer, "the export is truncated after {}; {REMEDY}", plural(lines, "item line"));
     Ok(InputSummary { digest: hash.digest128(), lines, tables: header.unwrap_or_default(), used_tables })
 }
@@ -222,6 +224,9 @@ mod tests {
     fn plain_lines_are_counted_with_or_without_a_final_newline() {
         for (text, lines) in [("a", 1), ("a\n", 1), ("a\nb", 2), ("a\n\nb\n", 3)] {
             assert_eq!(verify(text.as_bytes()).unwrap().lines, lines, "{text:?}");
+        }
+        for blank in ["", "\n", "\u{feff}", "\u{feff}\r\n"] {
+            assert!(verify(blank.as_bytes()).unwrap_err().to_string().contains("is empty"), "{blank:?}");
         }
     }
 }
