@@ -369,6 +369,18 @@ fn production_refuses_weak_keys_from_a_backup_or_a_data_directory() {
     HttpClient::new(dev.address(0)).get("/minio/health/live").expect(403);
 }
 
+#[test]
+fn keys_and_data_beside_the_files_of_a_project_are_excluded_from_git() {
+    let mut dev = DevProcess::new(&["--nodes", "1", "--dir", "."]);
+    dev.run("printf '*.log' > .gitignore && touch notes").expect_code(0);
+    dev.start();
+    dev.stop();
+    let lines = fs::read_to_string(dev.dir.path().join(".gitignore")).expect("failed to read .gitignore");
+    let lines: Vec<_> = lines.lines().collect();
+    assert!(["*.log", "/aws.env", "/certs/*.key", "/n[0-9]/"].iter().all(|line| lines.contains(line)), "{lines:?}");
+    assert!(!lines.contains(&"*"), "{lines:?}");
+}
+
 /// Earlier releases wrote no `.gitignore`. The name of the working directory need not be UTF-8.
 #[test]
 fn new_and_existing_directories_are_excluded_from_git() {

@@ -95,17 +95,27 @@ pub fn create_key_directory(path: &Path) -> io::Result<()> {
     create_directories(path, FileAccess::Private)?;
     // A shared directory may let its users add files, but not list them.
     if fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none()) {
-        exclude_from_git(path)?;
+        exclude_from_git(path, &["*"])?;
     }
     Ok(())
 }
 
-/// Makes Git ignore a whole directory, which must hold none of the user's own files. Keeps an existing `.gitignore`.
-pub fn exclude_from_git(directory: &Path) -> io::Result<()> {
-    match create_new(&directory.join(".gitignore"), FileAccess::Private) {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        file => file.and_then(|mut file| file.write_all(b"*\n").and_then(|()| file.sync_all())),
+/// Appends the `patterns` that it lacks to the `.gitignore` of a directory, unless that already excludes everything.
+pub fn exclude_from_git(directory: &Path, patterns: &[&str]) -> io::Result<()> {
+    let path = directory.join(".gitignore");
+    // An existing file may belong to the user's project, where others read it.
+    let (mut text, access) = match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => (Vec::new(), FileAccess::Private),
+        text => (text?, FileAccess::Public),
+    };
+    let has = |pattern: &str| text.split(|byte| *byte == b'\n').any(|line| line.trim_ascii() == pattern.as_bytes());
+    let missing: Vec<_> = patterns.iter().copied().filter(|pattern| !has(pattern) && !has("*")).collect();
+    if missing.is_empty() {
+        return Ok(());
     }
+    text.extend(text.last().is_some_and(|last| *last != b'\n').then_some(b'\n'));
+    text.extend((missing.join("\n") + "\n").bytes());
+    replace(&path, &text, access)
 }
 
 /// Creates an empty file. Fails if the path exists, even as a dangling link.

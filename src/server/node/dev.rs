@@ -209,7 +209,7 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
     result
 }
 
-/// Creates the cluster's directory, and excludes it from Git unless the user has other files in it.
+/// Creates the cluster's directory, and excludes it from Git, except for any other files of the user.
 fn prepare_directory(dir: &Path) -> std::io::Result<()> {
     files::create_directories(dir, FileAccess::Private)?;
     let is_default = dir.ends_with(".quorate");
@@ -224,9 +224,12 @@ fn prepare_directory(dir: &Path) -> std::io::Result<()> {
         })
     };
     if is_default || fs::read_dir(dir)?.all(|entry| entry.is_ok_and(is_own)) {
-        files::exclude_from_git(dir)?;
+        return files::exclude_from_git(dir, &["*"]);
     }
-    Ok(())
+    files::exclude_from_git(
+        dir,
+        &["/aws.env", "/admin.toml", "/client.toml", "/certs/*.key", "/n[0-9]/", "/n[0-9][0-9]/"],
+    )
 }
 
 /// Creates the certificate of a new node and returns the node's name. The `quorate dev` process that runs in `dir`
