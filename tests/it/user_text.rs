@@ -59,6 +59,9 @@ fn empty_arguments_and_variables_are_refused_and_delete_nothing() {
     }
     let delete = cluster.without_profile().args(["delete", "k"]).env("QUORATE_PROFILE", "");
     delete.run().expect_code(1).expect_stderr(&["QUORATE_PROFILE is empty"]);
+    let grant = cluster.without_profile().args(["access", "grant", "app", "read", "table:t", "--member"]);
+    let grant = grant.arg(cluster.address(0).to_string()).env("QUORATE_PROFILE", "");
+    grant.run().expect_code(1).expect_stderr(&["QUORATE_PROFILE is empty"]);
     let list = cluster.quorate().args(["backup", "list"]).env("QUORATE_BACKUP_REPOSITORY", "");
     list.run().expect_code(2);
     assert_eq!(run(&cluster, &["get", "k"]).expect_code(0).text(), "");

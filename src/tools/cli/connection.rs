@@ -35,12 +35,16 @@ impl Connector {
         named.collect()
     }
 
+    /// Returns true if neither `--profile` nor the environment names a profile.
+    pub(super) fn is_default(&self) -> bool {
+        self.profile.is_none() && std::env::var_os(PROFILE_VARIABLE).is_none()
+    }
+
     /// Returns the administrator's connector if this one falls back to the profile of `quorate dev`.
     pub(super) fn dev_admin(&self) -> Option<Self> {
-        let is_default = self.profile.is_none() && std::env::var_os(PROFILE_VARIABLE).is_none();
         let profile = Path::new(PROFILE_PATH).with_file_name("admin.toml");
         // The discovery refuses a directory that another user controls.
-        (is_default && profile.exists() && Profile::discover(None).is_ok()).then(|| Self::new(Some(profile)))
+        (self.is_default() && profile.exists() && Profile::discover(None).is_ok()).then(|| Self::new(Some(profile)))
     }
 
     /// Loads the client configuration file.
