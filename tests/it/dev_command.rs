@@ -370,7 +370,7 @@ fn production_refuses_weak_keys_from_a_backup_or_a_data_directory() {
 }
 
 #[test]
-fn keys_and_data_beside_the_files_of_a_project_are_excluded_from_git() {
+fn keys_and_data_among_the_files_of_a_project_are_excluded_from_git() {
     let mut dev = DevProcess::new(&["--nodes", "1", "--dir", "."]);
     dev.run("printf '*.log' > .gitignore && touch notes").expect_code(0);
     dev.start();

@@ -100,7 +100,7 @@ impl MemberArgs {
             return Ok(self.options(profile.nodes.clone(), profile.credentials.clone()));
         }
         let nodes = match self.member {
-            // The certificate in `./certs` must not stand in for a profile that was named but cannot be loaded.
+            // The certificate in `./certs` must not replace a profile that was named but cannot be loaded.
             Some(_) if connector.is_default() || !self.admin.flags().is_empty() => Vec::new(),
             Some(_) => profile?.nodes,
             None => profile.context("no member to contact; pass --member ADDR or a --profile")?.nodes,
