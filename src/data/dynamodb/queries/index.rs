@@ -84,8 +84,7 @@ impl<'a, S: Store> IndexRead<'a, S> {
         let mut index = find(&table);
         if index.as_ref().is_none_or(|index| index.status != IndexStatus::Active) {
             // `DescribeTable` shows the end of a backfill before the leases have ended.
-            let version = table.definition().version;
-            table.renew(version.saturating_add(1)).await?;
+            table.reread().await?;
             index = find(&table);
         }
         let page = IndexPage::new(builder, index.ok_or_else(|| no_such_index(name))?, &table.definition().key_schema)?;

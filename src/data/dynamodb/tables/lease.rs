@@ -259,13 +259,24 @@ impl<S: Store> LeasedTable<S> {
         if is_checked && !self.has_ended(self.store.instant()) {
             return Ok(());
         }
+        self.replace_lease(if is_checked { self.lease.definition.version } else { version }).await?;
+        self.checked_version = self.checked_version.max(version);
+        Ok(())
+    }
+
+    /// Replaces the lease with one that shows every change that was complete when this call began.
+    pub(crate) async fn reread(&mut self) -> Result<(), Error> {
+        // No definition has this version, so only a read that starts from now on will do.
+        self.replace_lease(u64::MAX).await
+    }
+
+    async fn replace_lease(&mut self, version: u64) -> Result<(), Error> {
         let Self { database, store, node_store, lease, .. } = self;
-        let wanted = if is_checked { lease.definition.version } else { version };
-        let new = Box::pin(acquire(database, store, node_store, &lease.definition.name, wanted)).await?;
+        let new = Box::pin(acquire(database, store, node_store, &lease.definition.name, version)).await?;
         if new.definition.id != lease.definition.id {
             return Err(not_found());
         }
-        self.checked_version = self.checked_version.max(version).max(new.definition.version);
+        self.checked_version = self.checked_version.max(new.definition.version);
         self.lease = new;
         Ok(())
     }

@@ -748,6 +748,26 @@ fn index_is_read_as_soon_as_it_is_active_and_not_once_it_is_replaced() {
     assert_eq!(page.unwrap_err().message, "The table does not have the specified index: whole");
 }
 
+/// The slow refresh returns a newer definition than the cached one, but still from before the end of the backfill.
+#[test]
+fn active_index_is_read_while_an_earlier_refresh_is_slow() {
+    let things = Things::new();
+    let set_status = |status| {
+        things.run(things.edit(|table| table.indexes.iter_mut().for_each(|index| index.status = status)));
+    };
+    things.put(&thing(1, b"r"));
+    set_status(IndexStatus::Creating);
+    things.advance(SECOND);
+    let cached = things.lease().definition().version;
+    things.run(things.edit(|table| table.indexes.reverse()));
+    things.advance(160 * LATENCY);
+    things.fail_next(RequestKind::Get, Fault::DelayReply(50 * LATENCY));
+    assert_eq!(things.lease().definition().version, cached);
+    things.advance(10 * LATENCY);
+    set_status(IndexStatus::Active);
+    assert_eq!(things.listed(), [1]);
+}
+
 #[test]
 fn delete_on_a_full_disk_names_the_new_index_and_succeeds_once_it_is_deleted() {
     let things = Things::new();
