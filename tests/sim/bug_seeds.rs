@@ -284,7 +284,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::DynamoDb(DynamoDbBug::NoRetiredEntry), &[Checker::DynamoDbIndexes], 21, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoPageReread), &[Checker::DynamoDbItems, Checker::DynamoDbIndexes], 7, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoWaitForLeases), &[Checker::DynamoDbIndexes], 20, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoCheckAfterWrite), &[Checker::DynamoDbIndexes], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoCheckAfterWrite), &[Checker::DynamoDbIndexes], 1, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoChangeSkipsSettle), &[Checker::DynamoDbIndexes], 0, 200),
     (SimBug::DynamoDb(DynamoDbBug::NoSearch), &[Checker::DynamoDbStreams], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::ConflictCountsAsPublished), &[Checker::DynamoDbStreams], 0, 100),
