@@ -221,10 +221,13 @@ fn expired_values_are_skipped_and_counted() {
     let source = Site::small();
     let target = Site::small();
     let repository = Repository::local();
+    let mut seconds = 0;
     wait_for("a backup holds values that are about to expire", || {
-        for line in ["put mixed stays", "put k v --ttl 1s", "put mixed expires --sibling --ttl 1s"] {
-            source.run(line);
-        }
+        // The values must outlast the backup, which takes longer on a busy machine.
+        seconds += 1;
+        source.run("put mixed stays");
+        source.run(&format!("put k v --ttl {seconds}s"));
+        source.run(&format!("put mixed expires --sibling --ttl {seconds}s"));
         source.create(&repository);
         source.command("get k").run().check_code(0)
     });
@@ -238,9 +241,12 @@ fn expired_values_are_skipped_and_counted() {
 fn rollback_deletes_items_whose_saved_values_have_expired() {
     let site = Site::small();
     let repository = Repository::local();
+    let mut seconds = 0;
     wait_for("a backup holds values that are about to expire", || {
-        site.run("put k old --ttl 1s --table t.cas");
-        site.run("put k old --ttl 1s");
+        // The values must outlast the backup, which takes longer on a busy machine.
+        seconds += 1;
+        site.run(&format!("put k old --ttl {seconds}s --table t.cas"));
+        site.run(&format!("put k old --ttl {seconds}s"));
         let summary = site.create(&repository);
         if summary["items"] == 2 { Ok(()) } else { Err(summary.to_string()) }
     });
@@ -338,7 +344,14 @@ fn text_from_users_is_escaped_unless_it_is_piped_data() {
         assert_escaped(&site.command(&format!("{failing} {text}")).run().stderr);
     }
     for line in ["get k", "range k", "export --table default"] {
-        assert!(site.run(line).text().contains("\u{9b}2J\u{202e}"), "{line}");
+        let piped = site.run(line).text();
+        // A listing quotes a value that has a line break.
+        if line == "range k" {
+            assert_escaped(&piped);
+            assert_eq!(piped.lines().count(), 1, "{piped:?}");
+        } else {
+            assert!(piped.contains("\u{9b}2J\u{202e}"), "{line}");
+        }
         let arguments: Vec<_> = ["--profile", "admin.toml"].into_iter().chain(line.split(' ')).collect();
         let terminal = TerminalSize { columns: 80, rows: 24 };
         assert_escaped(

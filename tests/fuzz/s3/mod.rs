@@ -57,7 +57,7 @@ pub(crate) fn run_script(script: &[u8]) -> Vec<Option<StatusCode>> {
         let shared = S3Shared::new(Arc::new(FakeBackend::new()), Some(config));
         let mut client =
             ScriptClient { router: shared.router(Box::new(|| true)), upload: Vec::new(), etag: Vec::new() };
-        assert_eq!(client.send(b"v2 PUT /photos").await, Some(StatusCode::OK));
+        assert_eq!(client.send(b"v4 PUT /photos").await, Some(StatusCode::OK));
         let mut statuses = Vec::new();
         for request in split(script, SEPARATOR).take(REQUESTS_MAX) {
             statuses.push(client.send(request).await);

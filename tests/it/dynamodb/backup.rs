@@ -156,7 +156,8 @@ fn table_deleted_during_a_backup_is_saved_and_an_unfinished_restore_is_not() {
         site.backup(&repository, &format!("restore {options} --yes")).run().expect_code(1).expect_stderr(&[reason]);
     };
     refused(&format!("{first} --dynamodb-table Kept"), "continue with --resume");
-    refused("latest --dynamodb-table Replaced --as Kept --resume", "from another backup or table");
+    refused("latest --dynamodb-table Replaced --as Kept --resume", "the interrupted restore is of backup");
+    refused(&format!("{first} --dynamodb-table Replaced --as Kept --resume"), "from another backup or table");
     assert_counts(&site.restore(&repository, &format!("{first} --dynamodb-table Kept --resume")), &[("restored", 2)]);
     assert_eq!(scan(&client, "Kept").map(|items| items.len()), Ok(2));
     assert_eq!(scan(&client, "Replaced").map(|items| items.len()), Ok(1));

@@ -30,11 +30,10 @@ async fn put_rules(s3: &Arc<S3Shared>, rules: &[&str]) -> Response<String> {
 
 /// Regression test: `s5cmd mv` of the key `a b` copied the key `a+b`, and then deleted its source.
 #[tokio::test]
-async fn plus_is_a_space_in_a_path_and_in_the_source_of_a_copy() {
+async fn plus_is_a_space_in_the_source_of_a_copy_and_in_tags() {
     let (_, s3) = with_objects().await;
     let read = async |path: &str| send(&s3, "GET", path, "").await.into_body();
     for (encoded, key) in [("a+b", "a b"), ("a%2Bb", "a+b"), ("a%20b", "a b")] {
-        assert_eq!(read(&format!("/photos/{encoded}")).await, key);
         let source = format!("photos/{encoded}");
         for source in [&source, &source.replace('/', "%2F"), &format!("/{source}?versionId=null")] {
             assert_eq!(send_with_headers(&s3, "PUT", "/photos/copy", "", &[(COPY_SOURCE, source)]).await.status(), 200);
