@@ -70,7 +70,8 @@ fn empty_arguments_and_variables_are_refused_and_delete_nothing() {
 #[test]
 fn times_with_an_offset_are_converted_to_utc() {
     let cluster = TestCluster::start(ONE_NODE);
-    let (local, utc) = ("2033-03-04T10:00:00+01:00", "2033-03-04T09:00:00.000Z");
+    let local = "2033-03-04T10:00:00+01:00";
+    let utc = "2033-03-04T09:00:00.000Z";
     run(&cluster, &["put", "put", "v", "--expires-at", local]).expect_code(0);
     let line = format!("{{\"key\":\"imported\",\"value\":\"v\",\"expires_at\":\"{local}\"}}\n");
     let input = zstd::encode_all(line.as_bytes(), 1).expect("failed to compress");
