@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::membership;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::replica_config_key;
@@ -148,8 +149,11 @@ impl SimCluster {
                 let registry = MemberRegistry::default().with_roster(layout.id(), &spec.roster);
                 view.table_defaults.is_strict = crate::strict_tables::are_enabled(&options);
                 view.value_bytes_max = if options.sites.is_scripted() { CHUNK_BYTES } else { VALUE_BYTES_LIMIT };
-                let metadata =
-                    ClusterMetadata::new(registry, view.layout.clone()).expect("the layout contains only members");
+                let level = if options.has_upgrade() { FormatLevel::OLDEST } else { FormatLevel::LATEST };
+                view.formats = ClusterFormats::at(level);
+                let metadata = ClusterMetadata::new(registry, view.layout.clone())
+                    .expect("the layout contains only members")
+                    .with_formats(view.formats);
                 SimNode::new((Arc::new(view), metadata), *shards, &mut clock_rng, options.nemesis.clock_skew_ms_max)
             })
             .collect();

@@ -1,11 +1,11 @@
 //! Rolling upgrades, rollbacks and `quorate cluster enable-formats`, and the checks of `Checker::Formats`.
 //!
-//! A run with `Fault::RollBack` starts with a mix of this release and the next one. An administrator upgrades the nodes
+//! A run with `Fault::RollBack` starts with a mix of this release and the previous one. An administrator upgrades the nodes
 //! and repeats the command until it completes, while the nemesis rolls nodes back.
 //!
 //! # Limitations
 //!
-//! The next release differs only in its level, which adds no formats. At most one node per run returns to an unprepared
+//! The previous release is this one, limited to the older level. At most one node per run returns to an unprepared
 //! disk, and none is cloned: see the exception to I22 (new formats reach only prepared nodes).
 
 use std::collections::VecDeque;
@@ -24,8 +24,8 @@ use crate::rng::SimRng;
 use crate::workload::layout_changes::receive_metadata;
 use crate::{links, process};
 
-const OLD: FormatLevel = FormatLevel::LATEST;
-const NEW: FormatLevel = FormatLevel::NEXT;
+const OLD: FormatLevel = FormatLevel::OLDEST;
+const NEW: FormatLevel = FormatLevel::LATEST;
 /// The longest time that the administrator takes to visit every node once.
 const ROUND_NS_MAX: u64 = 200 * MS;
 
@@ -110,7 +110,9 @@ pub(crate) fn roll_back(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
             restart(sim, node_idx, OLD, duration_ns);
         }
     } else if !std::mem::replace(&mut sim.upgrade.has_restored_disk, true) {
-        sim.nodes[at].metadata = sim.nodes[at].metadata.clone().without_formats();
+        let node = &mut sim.nodes[at];
+        node.metadata = node.metadata.clone().without_formats();
+        Arc::make_mut(&mut node.view).formats = node.metadata.formats();
         let release = sim.upgrade.rng.pick(&[OLD, NEW]);
         restart(sim, node_idx, release, duration_ns);
     }

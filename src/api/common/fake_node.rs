@@ -16,6 +16,7 @@ use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_model::registers::test_util::{evaluate, scan_page};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::register::{ReceiptKey, RegisterState};
 use quorate_protocol::replica::{ScanOrder, stripe_position};
 use quorate_protocol::ring::{KeyHash, LayoutId, Member, RingParameters, Roster};
@@ -131,7 +132,9 @@ fn view(members: u16) -> View {
     let roster = Roster::new((1..=members).map(member).collect()).unwrap();
     let parameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 7 };
     let creation = ClusterSpec::initial(ClusterId::new(9), roster, parameters, [5; 16]).unwrap();
-    View::from_spec(node(1), &creation, 2, 2).unwrap()
+    let mut view = View::from_spec(node(1), &creation, 2, 2).unwrap();
+    view.formats = ClusterFormats::at(FormatLevel::LATEST);
+    view
 }
 
 impl FakeBackend {

@@ -12,7 +12,7 @@
 //! restored disk, gets no data session until gossip has prepared it. Together, these rules uphold I22 (new formats
 //! reach only prepared nodes).
 //!
-//! There is one level so far. The tests of a rolling upgrade use [`FormatLevel::NEXT`], which adds no formats.
+//! Until a level is enabled, nodes behave like the previous release wherever a [`GatedFix`] applies.
 
 use core::fmt;
 
@@ -34,8 +34,8 @@ impl FormatLevel {
     /// The lowest level at which this release runs. Lower numbers are retired.
     pub const OLDEST: Self = Self(4);
     /// The highest level that this release supports.
-    pub const LATEST: Self = Self(4);
-    /// The level of the next release, which only tests can enable.
+    pub const LATEST: Self = Self(5);
+    /// The level of the next release, which this one must refuse.
     pub const NEXT: Self = Self(Self::LATEST.0 + 1);
 
     /// Returns the level's number.
@@ -85,6 +85,53 @@ impl TryFrom<u8> for FormatLevel {
 
     fn try_from(number: u8) -> Result<Self, Self::Error> {
         if number >= Self::OLDEST.0 { Ok(Self(number)) } else { Err("the format level is no longer supported") }
+    }
+}
+
+/// A change of behavior that needs new formats, and therefore waits until the cluster has enabled their level.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GatedFix {
+    /// A quorum is sloppy only if a second node confirms that a majority of the owners is unusable.
+    Witness,
+    /// Touches are ordered by time, and reach the versions that keep an earlier expiry.
+    LastTouch,
+    /// The deadline of a forwarded `.cas` write includes its time on the network.
+    ForwardedDeadline,
+    /// A tombstone stores the latest timestamp that its delete has seen.
+    DeleteTimestamp,
+    /// The fingerprint of an update covers its changes.
+    UpdateFingerprint,
+    /// A grant can show all metrics and no data.
+    MetricsGrant,
+}
+
+impl GatedFix {
+    const ALL: [Self; 6] = [
+        Self::Witness,
+        Self::LastTouch,
+        Self::ForwardedDeadline,
+        Self::DeleteTimestamp,
+        Self::UpdateFingerprint,
+        Self::MetricsGrant,
+    ];
+
+    /// Returns the level whose formats the fix needs.
+    #[must_use]
+    pub const fn level(self) -> FormatLevel {
+        FormatLevel(5)
+    }
+
+    /// Returns the rule that holds once the fix is enabled, in words for an operator.
+    #[must_use]
+    pub const fn rule(self) -> &'static str {
+        match self {
+            Self::Witness => "one node that is cut off cannot make a quorum sloppy",
+            Self::LastTouch => "an update does not undo a touch",
+            Self::ForwardedDeadline => "a delayed write cannot miss a new index, a new stream or versioning",
+            Self::DeleteTimestamp => "an update does not bring a deleted record back",
+            Self::UpdateFingerprint => "an update that reuses a write ID is refused",
+            Self::MetricsGrant => "metrics can be granted without any data",
+        }
     }
 }
 
@@ -144,6 +191,17 @@ impl ClusterFormats {
     #[must_use]
     pub const fn enabled(self) -> FormatLevel {
         self.enabled
+    }
+
+    /// Returns whether this member applies `fix`, and may write its formats.
+    #[must_use]
+    pub fn enables(self, fix: GatedFix) -> bool {
+        self.enabled >= fix.level()
+    }
+
+    /// Returns the fixes that wait for a higher level.
+    pub fn waiting_fixes(self) -> impl Iterator<Item = GatedFix> {
+        GatedFix::ALL.into_iter().filter(move |fix| !self.enables(*fix))
     }
 
     /// Merges the knowledge of two members.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::formats::ClusterFormats;
 use crate::replica::{overlapping_read_quorum, scan_quorum};
 use crate::ring::{ClusterMetadata, Layout, LayoutError, MemberRegistry, ReservedNames, Roster, TableSettings, Tables};
 use crate::settings::{EffectiveSettings, TableDefaults};
@@ -62,6 +63,8 @@ pub struct View {
     pub value_bytes_max: usize,
     /// The cluster settings for the tables of applications.
     pub table_defaults: TableDefaults,
+    /// The format levels, which decide the fixes that this node applies.
+    pub formats: ClusterFormats,
     /// The table settings at cluster creation. They are identical on all members and never change.
     initial_tables: Tables,
     /// The latest table settings known to this node.
@@ -101,6 +104,7 @@ impl View {
             write_quorum: quorums.1.clamp(1, n),
             value_bytes_max: VALUE_BYTES_MAX_DEFAULT,
             table_defaults: TableDefaults::default(),
+            formats: ClusterFormats::default(),
             reserved_names: ReservedNames::default(),
             tables: initial_tables.clone(),
             initial_tables,
@@ -128,15 +132,16 @@ impl View {
         self
     }
 
-    /// Returns a copy of this snapshot of the cluster state, updated with new members, partition layout and table
-    /// settings.
+    /// Returns a copy of this snapshot of the cluster state, updated with new members, partition layout, format levels
+    /// and table settings.
     #[must_use]
     pub fn with_metadata(&self, metadata: &ClusterMetadata) -> Self {
         let roster = metadata.roster();
         let registry = metadata.registry().clone();
         let tables = self.tables.clone().join(metadata.tables().clone());
         let reserved_names = ReservedNames::new(&tables, metadata.access());
-        Self { roster, registry, tables, reserved_names, ..self.clone() }.with_new_layout(metadata.layout().clone())
+        Self { roster, registry, formats: metadata.formats(), tables, reserved_names, ..self.clone() }
+            .with_new_layout(metadata.layout().clone())
     }
 
     /// Replaces the default quorums, the value size limit and the defaults of tables.

@@ -15,12 +15,12 @@ pub(super) const BUILD: BuildInfo = BuildInfo {
 
 /// Returns the highest format level that this process supports.
 ///
-/// The tests of a rolling upgrade set `TEST_QUORATE_NEXT_LEVEL=1`, which makes a debug build play the next release. A
-/// release build ignores the variable, so it can never enable a level that does not exist.
+/// The tests of a rolling upgrade set `TEST_QUORATE_OLDEST_LEVEL=1`, which makes a debug build play the previous
+/// release. A release build ignores the variable.
 pub(super) fn format_level() -> FormatLevel {
-    let plays_next =
-        cfg!(debug_assertions) && std::env::var_os("TEST_QUORATE_NEXT_LEVEL").is_some_and(|value| value == "1");
-    if plays_next { FormatLevel::NEXT } else { BUILD.format_level }
+    let plays_previous =
+        cfg!(debug_assertions) && std::env::var_os("TEST_QUORATE_OLDEST_LEVEL").is_some_and(|value| value == "1");
+    if plays_previous { FormatLevel::OLDEST } else { BUILD.format_level }
 }
 
 /// The remedy for measuring a debug build.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::latency::LinkEvent;
 use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::purge::{
@@ -134,6 +135,7 @@ impl TestCluster {
         let spec = ClusterSpec { tables, ..first };
         let view = |at: u16| {
             let mut view = View::from_spec(NodeId::new(u128::from(at) + 1), &spec, 2, 2).unwrap();
+            view.formats = ClusterFormats::at(FormatLevel::LATEST);
             view.value_bytes_max = VALUE_BYTES_MAX;
             Arc::new(view)
         };
