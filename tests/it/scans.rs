@@ -93,16 +93,17 @@ fn scans_return_what_gets_return_on_every_kind_of_table() {
     let nodes = cluster.http_clients();
     let http = &nodes[0];
     let paths = ["a/", "b/", "b/1", "b/2", "ba/", "c/", "%FF%00/%FE"];
+    let item_target = |table: &str, path: &str| format!("/v1/kv/{table}/{}", path.trim_end_matches('/'));
     for table in ["t", "t~4", "t~4.cas"] {
         for path in paths.iter().chain(&["bb/"]) {
-            http.put(&format!("/v1/kv/{table}/{path}?ttl_ms=3600000"), None, path.as_bytes()).expect(200);
+            http.put(&format!("{}?ttl_ms=3600000", item_target(table, path)), None, path.as_bytes()).expect(200);
         }
         http.request("DELETE", &format!("/v1/kv/{table}/bb"), &[], &[]).expect(200);
         if table != "t~4.cas" {
             http.put(&format!("/v1/kv/{table}/b/1?sibling=true"), None, b"other").expect(200);
         }
         let mut expected = paths.map(|path| {
-            let target = format!("/v1/kv/{table}/{path}");
+            let target = item_target(table, path);
             let mut item = http.request("GET", &target, &[("accept", "application/json")], &[]).expect(200).json();
             match path.split_once('/').unwrap() {
                 ("%FF%00", _) => (item["key_base64"], item["sort_base64"]) = ("/wA=".into(), "/g==".into()),
@@ -268,8 +269,9 @@ fn web_pages_keyed_by_reversed_host_are_read_by_domain_and_range() {
         assert_eq!(keys, selected.map(|(key, _)| json!({ "key": key })).collect::<Vec<_>>());
 
         let [prefix, from, until] = [prefix, from, until].map(|bound| STANDARD.encode(bound));
+        let from = if from.is_empty() { from } else { format!(" --from={from}") };
         let line = format!(
-            "row scan --table pages~16 --base64 --from={from} --until={until} --versions 9 --limit 400 --json \
+            "row scan --table pages~16 --base64{from} --until={until} --versions 9 --limit 400 --json \
              --timeout 30s {prefix}{}",
             selection.replace("&family=", " ")
         );
