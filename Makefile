@@ -96,7 +96,7 @@ sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 
 	@cargo build $(SHARED) --bin quorate-sim
 	exec "$(TARGET)/debug/quorate-sim" $(ARGS)
 
-soak: soak-$(or $(SUITE),system) ## long tests; SUITE=system, s3, dynamodb, mixed, unattended or manifests
+soak: soak-$(or $(SUITE),system) ## long tests; SUITE=system, s3, dynamodb, mixed, unattended, upgrade or manifests
 
 bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, alternatives, etcd, dynamo, sites, moves, costs or large
 
@@ -263,6 +263,9 @@ MINUTES ?= 60
 
 soak-mixed soak-unattended: deps
 	@MINUTES=$(MINUTES) cargo test $(RELEASE) --test it -- --ignored --nocapture $(call tier,$@)
+
+soak-upgrade: deps-previous
+	@PREVIOUS_QUORATE="$$(.ci/deps previous-path)" cargo test $(SHARED) --test it -- --ignored --nocapture $(call tier,$@)
 
 soak-manifests: deps-manifests
 	cargo build $(SHARED) --bin quorate

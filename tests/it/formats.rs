@@ -1,4 +1,4 @@
-//! Tests of the format level of this release. `upgrade.rs` tests the step to the next one.
+//! Tests of the format level of this release. `upgrade.rs` tests the step from the previous one.
 
 use std::fs;
 
@@ -12,9 +12,9 @@ use crate::DEADLINE;
 use crate::support::{CliCommand, ClusterOptions, TestCluster, runtime};
 
 /// The reason that a node of this release is given for the next level.
-pub(crate) const TOO_OLD: &str = "the node is too old for format level 5; upgrade it";
-/// The environment variable whose value 1 makes a debug build support the next format level.
-pub(crate) const NEXT_LEVEL_VARIABLE: &str = "TEST_QUORATE_NEXT_LEVEL";
+const TOO_OLD: &str = "the node is too old for format level 6; upgrade it";
+/// The environment variable whose value 1 limits a debug build to the format level of the previous release.
+pub(crate) const OLDEST_LEVEL_VARIABLE: &str = "TEST_QUORATE_OLDEST_LEVEL";
 
 pub(crate) fn call<T>(
     cluster: &TestCluster,
@@ -59,15 +59,16 @@ pub(crate) fn spec(cluster: &TestCluster, members: usize) -> ClusterSpec {
 #[test]
 fn new_cluster_starts_at_the_highest_level() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::SMALL });
-    assert_eq!(storage_format(&cluster, 0), 12);
-    assert_prints(cluster.admin("status --verbose"), "\nformat level: 4\n");
-    assert_prints(cluster.admin("cluster enable-formats"), "format level 4 was already enabled on 1 member\n");
-    assert!(cluster.http(0).get("/console").expect(200).to_string().contains("format level: 4"));
+    assert_eq!(storage_format(&cluster, 0), 13);
+    assert_prints(cluster.admin("status --verbose"), "\nformat level: 5\n");
+    assert_prints(cluster.admin("cluster enable-formats"), "format level 5 was already enabled on 1 member\n");
+    assert_eq!(cluster.as_admin("status --json").json()["waiting_fixes"], serde_json::json!([]));
+    assert!(cluster.http(0).get("/console").expect(200).to_string().contains("format level: 5"));
 
     cluster.nodes[0].stop_cleanly();
     fs::remove_file(cluster.path("n1/rocksdb/FORMAT")).unwrap();
     cluster.start_node(0);
-    assert_eq!(storage_format(&cluster, 0), 12);
+    assert_eq!(storage_format(&cluster, 0), 13);
 }
 
 #[test]
@@ -90,14 +91,14 @@ fn node_refuses_a_level_that_it_does_not_support() {
     for error in results.into_iter().map(Result::unwrap_err) {
         assert!(error.contains(TOO_OLD), "{error}");
     }
-    assert_eq!(storage_format(&cluster, 0), 12);
+    assert_eq!(storage_format(&cluster, 0), 13);
 }
 
 #[test]
-fn only_a_debug_build_plays_the_next_release() {
+fn only_a_debug_build_plays_the_previous_release() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::SMALL });
-    cluster.nodes[0].set_env(NEXT_LEVEL_VARIABLE, "1");
+    cluster.nodes[0].set_env(OLDEST_LEVEL_VARIABLE, "1");
     cluster.launch();
-    let summary = cluster.admin("cluster enable-formats --json").env(NEXT_LEVEL_VARIABLE, "1").run().expect_code(0);
-    assert_eq!(summary.json()["format_level"], if cfg!(debug_assertions) { 5 } else { 4 });
+    let summary = cluster.admin("cluster enable-formats --json").env(OLDEST_LEVEL_VARIABLE, "1").run().expect_code(0);
+    assert_eq!(summary.json()["format_level"], if cfg!(debug_assertions) { 4 } else { 5 });
 }

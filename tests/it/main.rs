@@ -112,7 +112,7 @@ mod table_rules;
 mod tables;
 mod ttl;
 mod unknown_outcome;
-// Only a debug build can play the next release.
+// Only a debug build can play the previous release.
 #[cfg(debug_assertions)]
 mod upgrade;
 mod user_text;

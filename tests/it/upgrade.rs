@@ -1,41 +1,69 @@
-//! Tests of a rolling upgrade to the next release, which this build plays with a format level that only tests have.
+//! Tests of a rolling upgrade from the previous release.
+//!
+//! This build plays that release, limited to its format level. `make soak SUITE=upgrade` uses the real binary.
+
+mod load;
 
 use std::fs;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
-use std::thread;
+use std::path::PathBuf;
 
 use bytes::Bytes;
-use quorate_client::Client;
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::wire::{Hello, Kind};
-use serde_json::{Value as Json, json};
-use tokio::runtime::Runtime;
+use serde_json::json;
 
-use crate::formats::{NEXT_LEVEL_VARIABLE, TOO_OLD, assert_prints, call, roster, spec, storage_format};
-use crate::readiness::wait_for_readyz;
+use self::load::Load;
+use crate::formats::{OLDEST_LEVEL_VARIABLE, assert_prints, call, roster, spec, storage_format};
+use crate::poll;
 use crate::rebalance::change;
-use crate::support::backup::random_bytes;
-use crate::support::s3::S3Client;
 use crate::support::{
-    CliCommand, ClusterOptions, HttpClient, RawConnection, Signal, TestCluster, address, frame, hello_for, runtime,
-    shell,
+    CliCommand, ClusterOptions, RawConnection, Signal, TestCluster, frame, hello_for, runtime, shell, tested_program,
 };
-use crate::{poll, wait_for};
 
-const OLD: FormatLevel = FormatLevel::LATEST;
-const NEW: FormatLevel = FormatLevel::NEXT;
+const OLD: FormatLevel = FormatLevel::OLDEST;
+const NEW: FormatLevel = FormatLevel::LATEST;
 pub(crate) const PREPARE: FormatPhase = FormatPhase::Prepare(NEW);
+/// The reason that a node of the previous release is given for the new level.
+const TOO_OLD: &str = "the node is too old for format level 5; upgrade it";
 /// The end of the error of a handshake between an older node and a prepared one.
 const NO_COMMON_VERSION: &str = "upgrade the older one";
-/// The sizes of objects, which take turns. The first is stored in its manifest, and the second in a chunk.
-const OBJECT_BYTES: [usize; 2] = [8 << 10, 16 << 10];
+/// The start of the line of `quorate status` that lists the fixes of the new level.
+const WAITING_FIXES: &str = "fixes that wait for format level 5: one node that is cut off";
 
-/// Starts a node of the release whose highest format level is `release`.
-fn start(cluster: &mut TestCluster, node: usize, release: FormatLevel) {
-    cluster.nodes[node].set_env(NEXT_LEVEL_VARIABLE, if release == NEW { "1" } else { "0" });
-    cluster.start_node(node);
+/// The binary of a node or a command, and the highest format level that it supports.
+#[derive(Debug, Clone)]
+struct Release {
+    program: PathBuf,
+    level: FormatLevel,
+}
+
+impl Release {
+    /// Returns this build, limited to `level`.
+    fn played(level: FormatLevel) -> Self {
+        Self { program: tested_program(), level }
+    }
+
+    fn start(&self, cluster: &mut TestCluster, node: usize) {
+        self.install(cluster, node);
+        cluster.start_node(node);
+    }
+
+    /// Makes a node run this release from its next start.
+    fn install(&self, cluster: &mut TestCluster, node: usize) {
+        cluster.nodes[node].set_program(&self.program);
+        cluster.nodes[node].set_env(OLDEST_LEVEL_VARIABLE, if self.level == OLD { "1" } else { "0" });
+    }
+
+    /// Makes `command` run this release.
+    fn command(&self, command: CliCommand) -> CliCommand {
+        command.program(&self.program).env(OLDEST_LEVEL_VARIABLE, if self.level == OLD { "1" } else { "0" })
+    }
+}
+
+/// Starts a node from this build, limited to `level`.
+fn start(cluster: &mut TestCluster, node: usize, level: FormatLevel) {
+    Release::played(level).start(cluster, node);
 }
 
 /// Starts the first `members` of three nodes as a cluster that is upgraded, but has not enabled the new level.
@@ -50,9 +78,9 @@ pub(crate) fn start_upgraded(members: usize) -> TestCluster {
     cluster
 }
 
-/// Returns `quorate cluster enable-formats` of the new release.
+/// Returns `quorate cluster enable-formats`.
 fn enable_formats(cluster: &TestCluster) -> CliCommand {
-    cluster.admin("cluster enable-formats").env(NEXT_LEVEL_VARIABLE, "1")
+    cluster.admin("cluster enable-formats")
 }
 
 /// Sends one phase to one node, like a command that is killed afterward.
@@ -60,168 +88,9 @@ pub(crate) fn send_phase(cluster: &TestCluster, node: usize, phase: FormatPhase)
     call(cluster, node, async |admin| admin.enable_formats(phase).await).expect("failed to apply the phase");
 }
 
-/// The way in which one worker reaches the cluster.
-#[derive(Debug, Clone, Copy)]
-enum Api {
-    /// The Rust client, which stays at the old release.
-    Quic,
-    Http,
-    S3,
-}
-
-const APIS: [Api; 3] = [Api::Quic, Api::Http, Api::S3];
-
-/// One worker per API. In each round, a worker writes a new key, increments its counter and reads the previous key.
-///
-/// HTTP and S3 requests are never retried. They go to the nodes in turn, as through a load balancer.
-struct Load {
-    client: Client,
-    runtime: Runtime,
-    access_key: Json,
-    backends: [RwLock<Option<(HttpClient, S3Client)>>; 3],
-    /// The number of rounds that each worker has completed.
-    rounds: [AtomicU64; APIS.len()],
-    /// Each worker holds its lock during a round, so a failed request poisons it.
-    in_round: [Mutex<()>; APIS.len()],
-}
-
-impl Load {
-    fn new(cluster: &TestCluster) -> Self {
-        let runtime = runtime();
-        let load = Self {
-            client: cluster.client(&runtime),
-            runtime,
-            access_key: cluster.access("key add app --json").expect_code(0).json(),
-            backends: Default::default(),
-            rounds: Default::default(),
-            in_round: Default::default(),
-        };
-        (0..3).for_each(|node| load.add_backend(cluster, node));
-        load.with_backend(0, |_, s3| s3.request("PUT", "/load", None, &[]).expect(200));
-        load
-    }
-
-    fn add_backend(&self, cluster: &TestCluster, node: usize) {
-        let clients = (cluster.http(node), S3Client::new(cluster.s3_address(node), &self.access_key));
-        *self.backends[node].write().expect("no writer panics") = Some(clients);
-    }
-
-    fn with_backend<T>(&self, round: u64, request: impl Fn(&HttpClient, &S3Client) -> T) -> T {
-        wait_for("a node is in the load balancer", || {
-            let mut backends = self.backends.iter().cycle().skip((round % 3) as usize).take(3);
-            let result =
-                backends.find_map(|backend| backend.try_read().ok()?.as_ref().map(|(http, s3)| request(http, s3)));
-            result.ok_or_else(String::new)
-        })
-    }
-
-    fn completed(&self, api: Api) -> u64 {
-        self.rounds[api as usize].load(Ordering::Relaxed)
-    }
-
-    /// Runs the workers during `action`, and then checks that each of their writes took effect once.
-    fn during(&self, action: impl FnOnce()) {
-        thread::scope(|scope| {
-            // The workers stop when this is dropped, even by a panic.
-            let running = Arc::new(());
-            for api in APIS {
-                let running = Arc::downgrade(&running);
-                scope.spawn(move || {
-                    while running.strong_count() > 0 {
-                        self.run_round(api);
-                    }
-                });
-            }
-            action();
-        });
-        for api in APIS {
-            (0..self.completed(api)).for_each(|round| self.assert_stored(api, round));
-        }
-        for api in [Api::Quic, Api::Http] {
-            let counter = self.with_backend(0, |http, _| http.get(&format!("/v1/kv/load.cas/{api:?}")).json());
-            assert_eq!(counter, self.completed(api));
-        }
-        eprintln!("rounds: {:?}", APIS.map(|api| (api, self.completed(api))));
-    }
-
-    fn run_round(&self, api: Api) {
-        let _in_round = self.in_round[api as usize].lock();
-        let round = self.completed(api);
-        let counter = format!("{api:?}");
-        let key = format!("{api:?}-{round}");
-        match api {
-            Api::Quic => self.runtime.block_on(async {
-                self.client.put(address("load", &key), key.clone()).strict().send().await.expect("a put failed");
-                self.client.add(address("load.cas", &counter), 1).send().await.expect("an addition failed");
-            }),
-            Api::Http => self.with_backend(round, |http, _| {
-                http.put(&format!("/v1/kv/load/{key}?quorum=strict"), None, key.as_bytes()).expect(200);
-                http.request("POST", &format!("/v1/kv/load.cas/{counter}?add=1"), &[], b"").expect(200);
-                http.request("PATCH", &format!("/v1/kv/load/{key}?ttl_ms=86400000"), &[], b"").expect(200);
-                http.request("PUT", "/v1/kv/load.cas/lock", &[("if-none-match", "*")], b"held").expect(200);
-                http.request("DELETE", "/v1/kv/load.cas/lock", &[], b"").expect(200);
-            }),
-            Api::S3 => self.with_backend(round, |_, s3| {
-                s3.request(
-                    "PUT",
-                    &format!("/load/{key}"),
-                    None,
-                    &random_bytes(round, OBJECT_BYTES[usize::from(round % 2 == 1)]),
-                )
-                .expect(200);
-            }),
-        }
-        self.assert_stored(api, round.saturating_sub(1));
-        self.rounds[api as usize].fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn assert_stored(&self, api: Api, round: u64) {
-        let key = format!("{api:?}-{round}");
-        match api {
-            Api::Quic => {
-                let found = self.runtime.block_on(self.client.get(address("load", &key)).strict().send());
-                assert_eq!(found.expect("a get failed").single().expect("a write was lost").bytes, key);
-            }
-            Api::Http => self.with_backend(round + 1, |http, _| {
-                assert_eq!(http.get(&format!("/v1/kv/load/{key}?quorum=strict")).expect(200).body, key.as_bytes());
-            }),
-            Api::S3 => self.with_backend(round + 1, |_, s3| {
-                let found = s3.request("GET", &format!("/load/{key}"), None, &[]).expect(200);
-                assert!(found.body == random_bytes(round, OBJECT_BYTES[usize::from(round % 2 == 1)]), "{key} differs");
-            }),
-        }
-    }
-
-    /// Waits until every worker has started and completed a round.
-    fn wait_for_progress(&self) {
-        for (api, before) in APIS.map(|api| (api, self.completed(api))) {
-            wait_for("the load advances", || {
-                assert!(!self.in_round[api as usize].is_poisoned(), "a request over {api:?} failed");
-                (self.completed(api) > before + 1).then_some(()).ok_or(format!("{api:?}"))
-            });
-        }
-    }
-
-    /// Stops a node. It leaves the load balancer first, because an HTTP request cannot outlive its server.
-    fn stop(&self, cluster: &mut TestCluster, node: usize, signal: Signal) {
-        *self.backends[node].write().expect("no writer panics") = None;
-        cluster.nodes[node].signal(signal);
-        let status = cluster.nodes[node].wait();
-        assert!(status.success() || signal == Signal::KILL, "n{} has failed to shut down: {status}", node + 1);
-        self.wait_for_progress();
-    }
-
-    fn start(&self, cluster: &mut TestCluster, node: usize, release: FormatLevel) {
-        start(cluster, node, release);
-        wait_for_readyz(&cluster.http(node), "ready\n").expect(200);
-        self.add_backend(cluster, node);
-        self.wait_for_progress();
-    }
-}
-
-fn assert_old_release_refuses_the_directory(cluster: &mut TestCluster, node: usize) {
+fn assert_refuses_the_directory(cluster: &mut TestCluster, node: usize, old: &Release) {
+    old.install(cluster, node);
     let node = &mut cluster.nodes[node];
-    node.set_env(NEXT_LEVEL_VARIABLE, "0");
     node.start();
     assert!(!node.wait().success());
     assert!(node.log().contains("a newer quorate wrote it, so use that version or a later one"), "{}", node.log());
@@ -230,61 +99,83 @@ fn assert_old_release_refuses_the_directory(cluster: &mut TestCluster, node: usi
 #[test]
 #[ignore = "system"]
 fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
+    upgrade_under_load(&Release::played(OLD));
+}
+
+#[test]
+#[ignore = "soak-upgrade"]
+fn upgrade_from_the_released_binary_fails_no_request() {
+    let program = std::env::var_os("PREVIOUS_QUORATE").expect("`make soak SUITE=upgrade` sets PREVIOUS_QUORATE");
+    upgrade_under_load(&Release { program: program.into(), level: OLD });
+}
+
+/// Upgrades a cluster of the release `old`, rolls it back, upgrades it again and enables the new formats.
+fn upgrade_under_load(old: &Release) {
+    let new = &Release::played(NEW);
     let mut cluster = TestCluster::prepare(ClusterOptions { shards: 2, partitions: 4, ..ClusterOptions::DURABLE });
     cluster.enable_all_apis();
+    (0..3).for_each(|node| old.install(&mut cluster, node));
     cluster.launch();
-    let load = &Load::new(&cluster);
+    let load = &Load::new(&cluster, old);
     load.during(|| {
-        for (pass, release) in [NEW, OLD, NEW].into_iter().enumerate() {
+        for (pass, release) in [new, old, new].into_iter().enumerate() {
             for node in 0..3 {
                 load.stop(&mut cluster, node, Signal::TERM);
                 load.start(&mut cluster, node, release);
                 // Every node rewrites its metadata, which the other release must read.
-                cluster.as_admin(&format!("access grant shop read table:t{pass}{node}")).expect_code(0);
+                let grant = cluster.admin(&format!("access grant shop read table:t{pass}{node}"));
+                release.command(grant).run().expect_code(0);
             }
+            assert_prints(cluster.admin("status"), WAITING_FIXES);
         }
-        enable_with_a_kill_at_each_stage(&mut cluster, load);
+        enable_with_a_kill_at_each_stage(&mut cluster, load, old);
     });
     assert_eq!([0, 1, 2].map(|node| storage_format(&cluster, node)), [13; 3]);
-    let grants = cluster.as_admin("access list shop").expect_code(0).text();
+    assert_eq!(cluster.as_admin("status --json").json()["waiting_fixes"], json!([]));
+    let grants = old.command(cluster.admin("access list shop")).run().expect_code(0).text();
     for pass in 0..3 {
         assert!((0..3).all(|node| grants.contains(&format!("table:t{pass}{node}"))), "a grant was lost:\n{grants}");
     }
 }
 
 /// Sends the phases of the command one by one, so that each kill comes at a known stage.
-fn enable_with_a_kill_at_each_stage(cluster: &mut TestCluster, load: &Load) {
+fn enable_with_a_kill_at_each_stage(cluster: &mut TestCluster, load: &Load, old: &Release) {
+    let new = &Release::played(NEW);
     // Before the check.
     load.stop(cluster, 2, Signal::KILL);
     let output = enable_formats(cluster).args(["--timeout", "2s"]).run();
     output.expect_code(1).expect_stderr(&["nothing was changed", "\n  n3: "]);
     assert_eq!([0, 1, 2].map(|node| storage_format(cluster, node)), [12; 3]);
-    load.start(cluster, 2, NEW);
+    load.start(cluster, 2, new);
 
     // Between raising its FORMAT file and storing the metadata.
     load.stop(cluster, 0, Signal::KILL);
-    cluster.write("n1/rocksdb/FORMAT", "13\n");
-    load.start(cluster, 0, NEW);
+    for file in ["FORMAT.copy", "FORMAT"] {
+        cluster.write(&format!("n1/rocksdb/{file}"), "13\n");
+    }
+    load.start(cluster, 0, new);
 
     // After the check, while the others are prepared. It is even rolled back, which its disk still allows.
     load.stop(cluster, 1, Signal::KILL);
     send_phase(cluster, 0, PREPARE);
     send_phase(cluster, 2, PREPARE);
-    start(cluster, 1, OLD);
-    cluster.nodes[1].wait_for_log(NO_COMMON_VERSION);
-    load.wait_for_progress();
-    load.stop(cluster, 1, Signal::KILL);
-    load.start(cluster, 1, NEW);
+    load.without_commands(|| {
+        old.start(cluster, 1);
+        cluster.nodes[1].wait_for_log(NO_COMMON_VERSION);
+        load.wait_for_progress();
+        load.stop(cluster, 1, Signal::KILL);
+    });
+    load.start(cluster, 1, new);
 
     // After all are prepared, while another member is enabled.
     load.stop(cluster, 2, Signal::KILL);
-    assert_old_release_refuses_the_directory(cluster, 2);
+    assert_refuses_the_directory(cluster, 2, old);
     send_phase(cluster, 0, FormatPhase::Enable(NEW));
-    load.start(cluster, 2, NEW);
+    load.start(cluster, 2, new);
 
     // After it was enabled itself.
     load.stop(cluster, 0, Signal::KILL);
-    load.start(cluster, 0, NEW);
+    load.start(cluster, 0, new);
     assert_prints(enable_formats(cluster), "enabled on 3 members");
     load.wait_for_progress();
 }
@@ -297,7 +188,7 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
         start(&mut cluster, node, release);
     }
     let members = [0, 1, 2].map(|node| format!("n{}={}", node + 1, cluster.address(node)));
-    let create = cluster.without_profile().env(NEXT_LEVEL_VARIABLE, "1");
+    let create = cluster.without_profile();
     let create = create.args("cluster create --admin ops --partitions 2 --timeout 60s".split(' ')).args(members);
     assert_prints(create, "format level 4, because some nodes are older");
     cluster.grant_app(3);
@@ -316,7 +207,7 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     add.run().expect_code(1).expect_stderr(&["cannot add n4; nothing was changed", TOO_OLD]);
 
     cluster.nodes[2].kill();
-    assert_old_release_refuses_the_directory(&mut cluster, 2);
+    assert_refuses_the_directory(&mut cluster, 2, &Release::played(OLD));
     let seed = cluster.address(0).to_string();
     cluster.nodes[2].set_env("QUORATE_SEEDS", seed);
     for replace_disk in ["rm -r n3 && mv copy n3", "rm -r n3"] {
@@ -334,7 +225,11 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
 /// Connects as the node n2 of `release`, which has not prepared the new level.
 async fn connect_as_n2(cluster: &TestCluster, to: SocketAddr, release: FormatLevel) -> Result<RawConnection, String> {
     let credentials = cluster.credentials("n2");
-    let hello = Hello { version_max: release.protocol_version(), ..hello_for(&credentials) };
+    let hello = Hello {
+        version_min: OLD.protocol_version(),
+        version_max: release.protocol_version(),
+        ..hello_for(&credentials)
+    };
     RawConnection::connect_with_hello(&credentials, to, &hello).await
 }
 
@@ -352,9 +247,15 @@ fn command_names_each_member_that_is_down_and_changes_nothing() {
 fn interrupted_command_is_reported_completed_and_audited() {
     let cluster = start_upgraded(3);
     assert_prints(cluster.admin("status"), "format level: 4; once no rollback is needed, run");
+    assert_prints(cluster.admin("status"), WAITING_FIXES);
+    assert!(cluster.http(0).get("/console").expect(200).to_string().contains(WAITING_FIXES));
     send_phase(&cluster, 1, PREPARE);
     assert_prints(cluster.admin("status"), "format level: 4; level 5 is only prepared");
-    cluster.as_admin("cluster enable-formats").expect_code(1).expect_stderr(&["upgrade this command"]);
+    Release::played(OLD)
+        .command(enable_formats(&cluster))
+        .run()
+        .expect_code(1)
+        .expect_stderr(&["upgrade this command"]);
     for changed in [true, false] {
         let summary = enable_formats(&cluster).args(["--json"]).run().expect_code(0).json();
         let members = ["n1", "n2", "n3"];

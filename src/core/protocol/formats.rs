@@ -255,28 +255,34 @@ impl TryFrom<[FormatLevel; 2]> for ClusterFormats {
 mod tests {
     use super::*;
 
+    const OLDEST: FormatLevel = FormatLevel::OLDEST;
     const LATEST: FormatLevel = FormatLevel::LATEST;
-    const NEXT: FormatLevel = FormatLevel::NEXT;
-    const OLD: ClusterFormats = ClusterFormats::at(LATEST);
-    const PREPARED: ClusterFormats = ClusterFormats { prepared: NEXT, enabled: LATEST };
-    const ENABLED: ClusterFormats = ClusterFormats::at(NEXT);
+    const OLD: ClusterFormats = ClusterFormats::at(OLDEST);
+    const PREPARED: ClusterFormats = ClusterFormats { prepared: LATEST, enabled: OLDEST };
+    const ENABLED: ClusterFormats = ClusterFormats::at(LATEST);
 
     #[test]
     fn phases_apply_in_order_and_never_lower_a_level() {
-        assert_eq!(OLD.apply(FormatPhase::Enable(NEXT)).unwrap_err().code, FailureCode::Conflict);
-        assert_eq!(OLD.apply(FormatPhase::Prepare(NEXT)), Ok(PREPARED));
-        assert_eq!(PREPARED.apply(FormatPhase::Enable(NEXT)), Ok(ENABLED));
-        for late in [FormatPhase::Prepare(LATEST), FormatPhase::Enable(LATEST), FormatPhase::Prepare(NEXT)] {
+        assert_eq!(OLD.apply(FormatPhase::Enable(LATEST)).unwrap_err().code, FailureCode::Conflict);
+        assert_eq!(OLD.apply(FormatPhase::Prepare(LATEST)), Ok(PREPARED));
+        assert_eq!(PREPARED.apply(FormatPhase::Enable(LATEST)), Ok(ENABLED));
+        for late in [FormatPhase::Prepare(OLDEST), FormatPhase::Enable(OLDEST), FormatPhase::Prepare(LATEST)] {
             assert_eq!(ENABLED.apply(late), Ok(ENABLED));
         }
     }
 
     #[test]
     fn i22_only_a_node_that_missed_the_first_phase_closes_its_data_sessions() {
-        let data = SessionFormats { supported: NEXT, prepared: LATEST, is_data: true };
+        let data = SessionFormats { supported: LATEST, prepared: OLDEST, is_data: true };
         assert_eq!(PREPARED.check_open_session(OLD, data).and(ENABLED.check_open_session(PREPARED, data)), Ok(()));
         assert_eq!(ENABLED.check_open_session(OLD, data), Err(FormatMismatch::Unprepared));
         assert_eq!(ENABLED.check_open_session(OLD, SessionFormats { is_data: false, ..data }), Ok(()));
+    }
+
+    #[test]
+    fn fixes_wait_until_their_level_is_enabled() {
+        assert!(PREPARED.waiting_fixes().eq(GatedFix::ALL));
+        assert_eq!(ENABLED.waiting_fixes().count(), 0);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::formats::ClusterFormats;
+use quorate_protocol::formats::{ClusterFormats, GatedFix};
 use quorate_protocol::wire::ViewReply;
 
 use crate::cell::TextStyle;
@@ -127,6 +127,21 @@ pub fn format_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     }
     let is_incomplete = formats.prepared() == latest && parts.len() > 1;
     Some((if is_incomplete { TextStyle::Warn } else { TextStyle::Dim }, parts.join("; ")))
+}
+
+/// Returns the fixes that the cluster does not apply yet, because it has not enabled their format level.
+#[must_use]
+pub fn waiting_fixes(members: &[MemberStatus]) -> Vec<GatedFix> {
+    cluster_formats(members).into_iter().flat_map(ClusterFormats::waiting_fixes).collect()
+}
+
+/// Returns the status line that lists the [`waiting_fixes`], if there are any.
+#[must_use]
+pub fn waiting_fixes_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
+    let fixes = waiting_fixes(members);
+    let level = fixes.iter().map(|fix| fix.level()).max()?;
+    let rules = fixes.iter().map(|fix| fix.rule()).collect::<Vec<_>>();
+    Some((TextStyle::Warn, format!("fixes that wait for format level {level}: {}", rules.join("; "))))
 }
 
 /// Returns the newest backup of each repository that any node reports, or `None` if no node has read them.

@@ -197,7 +197,7 @@ mod tests {
         let metadata = create(FormatLevel::NEXT).metadata;
         store.meta().put_record(METADATA_RECORD, &metadata.to_record()).unwrap();
         let error = Bootstrap::load(&store, &spec(), FormatLevel::LATEST).unwrap_err();
-        assert_eq!(error.to_string(), "the node is too old for format level 5; upgrade it");
+        assert_eq!(error.to_string(), "the node is too old for format level 6; upgrade it");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use quorate_client::{AdminClient, ClientError, ClientOptions, OutNodes, PolicySession};
 use quorate_pki::{CertTime, Credentials, Role};
-use quorate_protocol::formats::ClusterFormats;
+use quorate_protocol::formats::{ClusterFormats, GatedFix};
 use quorate_protocol::ring::{Layout, Member, Roster};
 use quorate_protocol::types::{HostPort, NodeId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
@@ -22,7 +22,7 @@ use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::{COLUMNS, MemberLiveness, MemberStatus, member_row};
 use quorate_report::status_lines::{
     backup_lines, chunk_line, cluster_formats, feed_line, format_line, horizon_line, is_member, is_upgrading,
-    last_backups, ports_line,
+    last_backups, ports_line, waiting_fixes, waiting_fixes_line,
 };
 use serde_json::{Value as Json, json};
 
@@ -298,6 +298,7 @@ fn to_text(
     if detail == Detail::Verbose || is_upgrading(members) {
         summary.extend(format_line(members));
     }
+    summary.extend(waiting_fixes_line(members));
     if detail == Detail::Verbose {
         summary.extend([horizon_line, feed_line, chunk_line, ports_line].iter().filter_map(|line| line(members)));
     }
@@ -385,6 +386,7 @@ fn to_json(view: Option<&ViewReply>, rows: &[MemberStatus]) -> Json {
         "read_quorum": view.map(|view| view.read_quorum),
         "write_quorum": view.map(|view| view.write_quorum),
         "format_level": cluster_formats(rows).map(ClusterFormats::enabled),
+        "waiting_fixes": waiting_fixes(rows).into_iter().map(GatedFix::rule).collect::<Vec<_>>(),
         "backups": last_backups(rows),
         "nodes": nodes.collect::<Vec<_>>(),
     })

@@ -13,6 +13,8 @@ use crate::{DEADLINE, wait_for_within};
 /// A builder for one invocation of the `quorate` binary.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CliCommand {
+    /// The binary, or `None` for the one under test.
+    program: Option<PathBuf>,
     arguments: Vec<OsString>,
     directory: Option<PathBuf>,
     env: Vec<(OsString, OsString)>,
@@ -57,10 +59,17 @@ impl CliCommand {
         self
     }
 
+    /// Runs another binary than the one under test.
+    pub(crate) fn program(mut self, program: &Path) -> Self {
+        self.program = Some(program.to_owned());
+        self
+    }
+
     /// Starts the command in the background. It appends its output to `command.log` in its working directory.
     pub(crate) fn spawn(self) -> Process {
         let directory = self.directory.expect("a background command has a working directory");
         let mut process = Process::new(self.arguments, &directory, &directory.join("command.log"));
+        process.set_program(self.program.unwrap_or_else(tested_program));
         for (name, value) in self.env {
             process.set_env(name, value);
         }
@@ -83,7 +92,7 @@ impl CliCommand {
     pub(crate) fn run_with_timeout(self, deadline: Duration) -> CommandOutput {
         let command_line: Vec<_> = self.arguments.iter().map(|argument| argument.to_string_lossy()).collect();
         let command_line = format!("quorate {}", command_line.join(" "));
-        let mut command = Command::new(tested_program());
+        let mut command = Command::new(self.program.unwrap_or_else(tested_program));
         remove_user_settings(&mut command);
         command.args(&self.arguments).envs(self.env);
         if let Some(directory) = &self.directory {

@@ -25,7 +25,7 @@ pub(crate) use self::cluster::{ClusterOptions, TOKEN, TestCluster, path_string, 
 pub(crate) use self::command::{CliCommand, CommandOutput, shell, shell_with_timeout};
 pub(crate) use self::fault_proxy::{LinkFault, ProxyPeer};
 pub(crate) use self::http::{HttpClient, HttpResponse, item_path};
-pub(crate) use self::process::{PROGRAM, Process, Signal};
+pub(crate) use self::process::{PROGRAM, Process, Signal, tested_program};
 pub(crate) use self::proxied_cluster::ProxiedCluster;
 pub(crate) use self::raw_frames::{RawConnection, failure_of, frame, hello_for};
 pub(crate) use self::strict_workload::StrictWorkload;

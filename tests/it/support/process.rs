@@ -50,7 +50,7 @@ impl Process {
     }
 
     /// Replaces the binary, effective at the next start.
-    pub(crate) fn set_program(&mut self, program: &str) {
+    pub(crate) fn set_program(&mut self, program: impl Into<PathBuf>) {
         self.program = program.into();
     }
 

@@ -8,7 +8,7 @@ use quorate_report::cell::{TableCell, TextStyle};
 use quorate_report::findings::{FindingKind, Severity, backup_finding};
 use quorate_report::member_status::{COLUMNS, MemberStatus, member_row};
 use quorate_report::progress::ChangeProgress;
-use quorate_report::status_lines::{format_line, horizon_line, last_backups};
+use quorate_report::status_lines::{format_line, horizon_line, last_backups, waiting_fixes_line};
 use quorate_report::units;
 
 use super::page::{Cell, Element, Page, Panel, Tile};
@@ -37,7 +37,7 @@ pub(super) fn page(snapshot: &Snapshot) -> Page {
         Some(row)
     });
     let mut nodes = vec![Element::table(&COLUMNS, rows)];
-    let lines = format_line(&snapshot.members).into_iter().chain(horizon_line(&snapshot.members));
+    let lines = [format_line, waiting_fixes_line, horizon_line].into_iter().filter_map(|line| line(&snapshot.members));
     nodes.extend(lines.map(|(_, text)| Element::note(&text)));
     let panels = [
         findings(snapshot),

@@ -575,9 +575,9 @@ fn format_levels() {
         Some(AccessLevel::Admin),
         WallTime::default(),
     );
-    let phases = [FormatPhase::Prepare(FormatLevel::NEXT), FormatPhase::Enable(FormatLevel::NEXT)];
+    let phases = [FormatPhase::Prepare(FormatLevel::LATEST), FormatPhase::Enable(FormatLevel::LATEST)];
     let metadata = paused.with_access(access).with_formats(ClusterFormats::default().apply(phases[0]).unwrap());
-    let create = wire::CreateRequest { spec: spec.clone(), level: FormatLevel::LATEST, layout: layout.to_record() };
+    let create = wire::CreateRequest { spec: spec.clone(), level: FormatLevel::OLDEST, layout: layout.to_record() };
     let corpus = [
         metadata.to_record(),
         encode_control(&create).into(),
@@ -751,7 +751,7 @@ fn node_status() -> NodeStatus {
         s3_plain_http: false,
         purge: Some(wire::PurgeSummary { admitted: true, purge_after, horizon_age, status }),
         backups: Some(vec![backup]),
-        formats: wire::NodeFormats { supported: FormatLevel::NEXT, cluster: ClusterFormats::default() },
+        formats: wire::NodeFormats { supported: FormatLevel::LATEST, cluster: ClusterFormats::default() },
         majority_loss_partitions: 26,
         settings: NodeSettings {
             effective: Some(ClusterSettings::default().effective(3)),

@@ -222,15 +222,15 @@ fn database_of_another_format_is_rejected_without_changing_a_file() {
 fn format_file_rises_after_an_interrupted_attempt_and_never_falls() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = temp_dir.path().join("rocksdb/FORMAT");
-    let steps = [(FormatLevel::OLDEST, FORMAT_MIN), (FormatLevel::NEXT, 13), (FormatLevel::OLDEST, 13)];
+    let steps = [(FormatLevel::OLDEST, FORMAT_MIN), (FormatLevel::LATEST, 13), (FormatLevel::OLDEST, 13)];
     for (level, expected) in steps {
-        let options = StoreOptions { supported_level: FormatLevel::NEXT, ..options(temp_dir.path(), Durability::Os) };
-        let store = Store::open(options).unwrap();
+        let store = Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
         std::fs::write(file.with_extension("new"), "a torn write").unwrap();
         store.meta_writer().raise_format(level).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("{expected}\n"));
     }
-    let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
+    let older = StoreOptions { supported_level: FormatLevel::OLDEST, ..options(temp_dir.path(), Durability::Os) };
+    let error = Store::open(older).unwrap_err();
     assert!(matches!(error, OpenError::FormatNewer { found: 13, max: 12, .. }), "{error}");
 }
 
