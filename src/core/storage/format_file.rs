@@ -7,7 +7,8 @@
 //! format records stay as they are while the layout of keys does.
 //!
 //! A flipped bit can turn the number into that of another release. The file therefore has a copy, which is used if the
-//! file is unacceptable and differs from it in one bit. The copy is raised first, so it hides no real newer format.
+//! file differs from it in one bit, and is unacceptable or higher. The copy is raised first, so it hides no real newer
+//! format. If the flipped bit is the copy's, the cluster metadata raises both again before the node serves.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -34,14 +35,16 @@ pub(crate) fn check(database: &Path, supported: FormatLevel) -> Result<Option<u1
     let Some(bytes) = if_found(fs::read(&path)).map_err(|source| OpenError::File { path, source })? else {
         return Ok(None);
     };
-    parse(database, &bytes, supported).map(Some).or_else(|error| match fs::read(database.join(COPY_FILE)) {
-        Ok(copy) if differ_in_one_bit(&copy, &bytes) => {
-            let format = parse(database, &copy, supported).map_err(|_| error)?;
-            tracing::error!(format, "the {FORMAT_FILE} file has a flipped bit, so its copy is used; check the disk");
-            Ok(Some(format))
-        }
-        Ok(_) | Err(_) => Err(error),
-    })
+    let found = parse(database, &bytes, supported);
+    if let Ok(copy) = fs::read(database.join(COPY_FILE))
+        && differ_in_one_bit(&copy, &bytes)
+        && let Ok(format) = parse(database, &copy, supported)
+        && !found.as_ref().is_ok_and(|found| *found < format)
+    {
+        tracing::error!(format, "the {FORMAT_FILE} file or its copy has a flipped bit; check the disk");
+        return Ok(Some(format));
+    }
+    found.map(Some)
 }
 
 fn parse(database: &Path, bytes: &[u8], supported: FormatLevel) -> Result<u16, OpenError> {

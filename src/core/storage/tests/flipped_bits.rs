@@ -105,7 +105,7 @@ fn store_survives_a_flipped_bit_in_any_other_file() {
         ("rocksdb/SYNCED", |_| 15),
         ("rocksdb/SYNCED", |_| 23),
         ("rocksdb/SYNCED", |file| file.len() - 1),
-        // The first flip yields the number of a future format.
+        // The first flip yields the number of the next format, which would prevent a rollback.
         ("rocksdb/FORMAT", |_| 1),
         ("rocksdb/FORMAT", |_| 2),
         ("rocksdb/CURRENT", |_| 0),
