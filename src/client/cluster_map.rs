@@ -296,6 +296,11 @@ impl ClusterMap {
         }
     }
 
+    /// Returns whether an owner that the request has not tried may still become reachable without a new attempt.
+    pub(crate) fn awaits_owner(&self, partition: PartitionId, tried: &TriedNodes) -> bool {
+        self.owners(partition).any(|(slot, node)| !tried.owners.contains(slot) && node.may_connect(partition))
+    }
+
     /// Measures the latency of the owners of `partition`, and connects to them if necessary.
     pub(crate) fn ping_owners(&self, partition: PartitionId) {
         for (_, node) in self.owners(partition) {

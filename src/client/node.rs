@@ -188,6 +188,11 @@ impl RemoteNode {
         }
     }
 
+    /// Returns whether the connection for `partition` is up, or its first handshake has not failed yet.
+    pub(crate) fn may_connect(self: &Arc<Self>, partition: PartitionId) -> bool {
+        !self.connection(partition).is_some_and(|connection| connection.has_failed()) && !self.has_failed()
+    }
+
     /// Returns whether the control connection to the node is up.
     pub(crate) fn is_up(&self) -> bool {
         self.lock().control.as_ref().is_some_and(NodeConnection::is_up)

@@ -400,6 +400,10 @@ impl<'a> RetryingRequest<'a> {
                 map.nodes().iter().for_each(|node| node.retry_now());
                 now + BACKOFF_MAX
             }
+            // The owner that has failed may be cut off, while a new client is still connecting to the healthy ones.
+            NodeChoice::Exhausted if self.failed_owners > 0 && map.awaits_owner(partition, &self.tried) => {
+                now + CONNECT_GRACE
+            }
             NodeChoice::Exhausted => {
                 if self.failed_owners > 0 {
                     return Err(self.take_error());

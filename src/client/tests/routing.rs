@@ -165,6 +165,26 @@ async fn slow_owner_is_hedged_for_reads_and_avoided_until_it_recovers() {
     within("the first owner again", async { while !put_reaches_owner().await {} }).await;
 }
 
+/// Regression test: a new client returned the error of a node that was cut off, unless it connected to another owner
+/// within `CONNECT_GRACE`.
+#[tokio::test]
+async fn error_of_one_owner_waits_for_the_handshakes_with_the_others() {
+    let cluster = FakeCluster::start().await;
+    let item = address("item");
+    let owners = cluster.owners(&item);
+    owners[0].set_behavior(Behavior::Rejects(FailureCode::QuorumNotMet));
+    let pauses = [cluster.run_on_own_thread(&owners[1]).await, cluster.run_on_own_thread(&owners[2]).await];
+    let client = cluster.client().await;
+    pauses.iter().for_each(PauseHandle::pause);
+    let resume = async {
+        wait_until("the first attempt", || !cluster.take_requests(Kind::Get).is_empty()).await;
+        tokio::time::sleep(4 * crate::node::CONNECT_GRACE).await;
+        pauses.iter().for_each(PauseHandle::resume);
+    };
+    let (found, ()) = tokio::join!(client.get(item).send(), resume);
+    found.unwrap();
+}
+
 /// Pausing all owners simulates a network partition.
 #[tokio::test]
 async fn one_request_fails_over_past_all_unresponsive_owners() {
