@@ -29,7 +29,7 @@ pub(crate) fn decode(input: &Bytes) {
     let found = GetReply { token: Bytes::new(), versions, horizon: Hlc::ZERO };
 
     decode_record(&found.versions);
-    black_box(Cell::read(&sort, &found.versions).map(|cell| (cell.to_json(), cell.time.to_string())));
+    black_box(Cell::read(&sort, &found.versions).first().map(|cell| (cell.to_json(), cell.time.to_string())));
     black_box(str::from_utf8(&sort).ok().map(str::parse::<Timestamp>));
     objects::fuzzing::decode_item(&sort, &found);
     if let Ok(address) = Address::new(OBJECTS_TABLE.into(), "photos".into(), sort.clone()) {

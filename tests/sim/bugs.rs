@@ -121,6 +121,8 @@ pub enum SimBug {
     KeepDeletedCell,
     /// A write to a column with several versions finds none of its cells, so clocks alone order them.
     IgnoreExistingCells,
+    /// A write without a timestamp replaces the cells that have chosen the same microsecond.
+    ReplaceConcurrentCell,
     /// `update` writes its result even if the item has changed since it was read.
     UpdateAnyRevision,
     /// A contender writes the queue of a lock even if it has changed since it was read.

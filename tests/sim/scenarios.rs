@@ -75,7 +75,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::PatchAsOverwrite => with_model(options, Model::Record),
         SimBug::KeepRemovedValue => with_model(options, Model::Set),
         SimBug::KeepDeletedCell => with_model(options, Model::Row),
-        SimBug::IgnoreExistingCells => with_model(options, Model::Column),
+        SimBug::IgnoreExistingCells | SimBug::ReplaceConcurrentCell => with_model(options, Model::Column),
         SimBug::Join(JoinBug::MatchReceiptByBytes) => with_repeated_updates(options),
         // Only a clock that is ahead can stamp a duplicate above the write that closes its receipt.
         SimBug::Join(JoinBug::KeepNewerDuplicates) => {

@@ -1,6 +1,6 @@
 //! Bigtable-style rows: columns in families, each with its newest versions.
 //!
-//! A row is a key, and each cell is a separate item. Cells sort by family, then by column, newest first:
+//! A row is a key, and each sort key of a cell is a separate item. Cells sort by family, then by column, newest first:
 //!
 //! ```text
 //!   sort key                                         used by
@@ -19,13 +19,15 @@
 //! it writes nothing, and its sender starts again with a later ID. A write that adds a cell then deletes the excess
 //! versions.
 //!
+//! Concurrent writes can choose the same microsecond. A write without a supplied timestamp therefore replaces nothing,
+//! and every sibling of an item with a timestamp in its sort key is a cell.
+//!
 //! # Limitations
 //!
 //! - Writes are atomic per cell, not per row. Use a record to change several values atomically.
-//! - Concurrent writes to a column can leave an extra version until the next write. Readers do not see it unless they
+//! - Concurrent writes to a column can leave extra versions until a later write. Readers do not see them unless they
 //!   request more versions than the family keeps.
-//! - Concurrent writes that choose the same microsecond are one cell. That happens to one pair in a thousand of those
-//!   that choose the same millisecond.
+//! - A last-writer-wins table has no siblings, so it keeps one of the cells that share a microsecond.
 //! - A repeat keeps the time of its ID, so it can be older than an earlier cell from a faster clock.
 //! - If the ID has no time, each attempt chooses one. A retry is then recognized only if it can read its cell.
 //! - Items under the same key that are not cells are skipped.
@@ -278,6 +280,7 @@ impl ColumnFamily {
     }
 
     /// Returns the `existing` cells of a column that exceed the version limit once a cell is written at `sort_key`.
+    /// The cells of one item are deleted together, so none of them is returned while one must be kept.
     #[must_use]
     pub fn excess_cells<'a>(&self, existing: &'a [Cell], sort_key: &Bytes) -> Vec<&'a Cell> {
         let Some((_, new)) = parse_sort_key(sort_key) else { return Vec::new() };
@@ -286,7 +289,8 @@ impl ColumnFamily {
         let newer = others.iter().take_while(|cell| new.is_some_and(|new| cell.time > new)).count();
         // The new cell counts toward the limit, unless it is itself too old to be kept.
         let kept = usize::from(self.versions) - usize::from(newer < usize::from(self.versions));
-        others.into_iter().skip(kept).collect()
+        let oldest_kept = others.iter().take(kept).next_back().map(|cell| cell.sort.clone());
+        others.into_iter().skip(kept).filter(|cell| oldest_kept.as_ref() != Some(&cell.sort)).collect()
     }
 
     /// Returns the column `name` of this family.
@@ -297,17 +301,23 @@ impl ColumnFamily {
 }
 
 impl Cell {
-    /// Decodes a cell from an item's sort key and its latest version. Returns `None` if the item is not a cell.
+    /// Decodes the cells of an item from its sort key and its live versions, with the latest write first. Returns none
+    /// if the item is not a cell, and only the latest in a family that keeps one version.
     #[must_use]
-    pub fn read<'a>(sort: &Bytes, versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Option<Self> {
-        let (column, time) = parse_sort_key(sort)?;
+    pub fn read<'a>(sort: &Bytes, versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Vec<Self> {
+        let Some((column, time)) = parse_sort_key(sort) else { return Vec::new() };
+        let mut siblings: Vec<StampedValue<'_>> = versions.into_iter().map(Into::into).collect();
         // Equal values can differ in their expiry, which must not depend on the dots that a restore assigns.
-        let order =
-            |value: &StampedValue<'_>| (value.stamp.hlc, value.stamp.value_hash, value.expires_at, value.stamp.dot);
-        let latest = versions.into_iter().map(Into::into).max_by_key(order);
-        let StampedValue { stamp, expires_at, value, .. } = latest?;
-        let time = time.unwrap_or(Timestamp(stamp.hlc.wall_time().as_millis().saturating_mul(1_000)));
-        Some(Self { column, time, expires_at, value: value.clone(), sort: sort.clone() })
+        siblings
+            .sort_by_key(|value| Reverse((value.stamp.hlc, value.stamp.value_hash, value.expires_at, value.stamp.dot)));
+        if time.is_none() {
+            siblings.truncate(1);
+        }
+        let to_cell = |StampedValue { stamp, expires_at, value }: StampedValue<'_>| {
+            let time = time.unwrap_or(Timestamp(stamp.hlc.wall_time().as_millis().saturating_mul(1_000)));
+            Self { column: column.clone(), time, expires_at, value: value.clone(), sort: sort.clone() }
+        };
+        siblings.into_iter().map(to_cell).collect()
     }
 
     /// Returns the cell as JSON, with an additional `expires_at` if it has a TTL: `{"family": "depends", "column":

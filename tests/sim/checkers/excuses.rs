@@ -10,7 +10,7 @@ use quorate_history::Exception;
 use quorate_protocol::types::limits::RECEIPTS_MAX;
 use quorate_protocol::types::{Strictness, WallTime, WriteId};
 
-use super::history::{ItemHistory, ObservedVersion};
+use super::history::ObservedVersion;
 use crate::cluster::SimCluster;
 use crate::node::WALL_START_MS;
 
@@ -33,8 +33,6 @@ pub enum Excuse {
     EvictedReceipt,
     /// A client used one write ID for different writes.
     ReusedId,
-    /// Concurrent cells chose the same microsecond.
-    CellCollision,
 }
 
 /// A write as its client knows it.
@@ -50,13 +48,6 @@ pub(crate) struct ClientWrite {
     pub(crate) is_repeated: bool,
     /// Whether the client has used the ID for another write too.
     pub(crate) is_reused: bool,
-}
-
-impl ClientWrite {
-    /// Returns whether this write need not have read the effect of `other`.
-    fn may_miss(&self, other: &Self) -> bool {
-        self.strictness == Strictness::Sloppy || other.acked.is_none_or(|acked| self.began <= acked)
-    }
 }
 
 /// The way in which a write is ordered among the others of its item or column.
@@ -76,7 +67,7 @@ pub(crate) enum WriteKind {
 
 impl Excuse {
     /// All excuses, in the order of their discriminants. They are tried in this order.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 8] = [
         Self::RepeatedEffect,
         Self::UncheckedWrite,
         Self::NodeClock,
@@ -85,7 +76,6 @@ impl Excuse {
         Self::UnlistedCell,
         Self::EvictedReceipt,
         Self::ReusedId,
-        Self::CellCollision,
     ];
 
     /// Returns the excuses that a run may grant.
@@ -156,10 +146,6 @@ impl Excuse {
                 vec![may_be_evicted.then_some(Exception::Unacknowledged)]
             }
             Self::ReusedId => vec![write.is_reused.then_some(Exception::Unacknowledged)],
-            Self::CellCollision => {
-                let collides = write.kind == WriteKind::Cell && has_other_cell(item, write, all);
-                vec![collides.then_some(Exception::Unacknowledged)]
-            }
         };
         grants.into_iter().flatten().collect()
     }
@@ -173,11 +159,4 @@ fn is_stamped_after(version: &ObservedVersion, time: u64, lag: u64) -> bool {
 /// Returns whether a write has reached several nodes, so that a forwarding node may have sent a repeat.
 pub(super) fn was_forwarded(sim: &SimCluster, write_id: WriteId) -> bool {
     sim.oracle.writes.get(&write_id).is_some_and(|write| write.coordinators.len() > 1)
-}
-
-/// Returns whether the item of a cell has also been written by a concurrent write to the column.
-fn has_other_cell(item: &ItemHistory, write: &ClientWrite, all: &[ClientWrite]) -> bool {
-    let is_concurrent = |other: &&ClientWrite| other.may_miss(write) && write.may_miss(other);
-    let mut others = all.iter().filter(|other| other.write_id != write.write_id).filter(is_concurrent);
-    others.any(|other| item.versions.iter().any(|version| version.write_id == other.write_id))
 }

@@ -20,8 +20,8 @@ use quorate_protocol::purge::PurgeBug;
 use quorate_shard::InjectedBug;
 use quorate_sim::scale::{GrowthCost, measure_growth, measure_healing};
 use quorate_sim::{
-    Checker, DynamoDbScenario, DynamoDbStats, Excuse, Fault, FaultSet, INJECTED_BUGS, Overrides, RequestCoverage,
-    RunReport, SimBug, SimOptions, SimStats, SiteScenario, run,
+    Checker, DynamoDbScenario, DynamoDbStats, Fault, FaultSet, INJECTED_BUGS, Overrides, RequestCoverage, RunReport,
+    SimBug, SimOptions, SimStats, SiteScenario, run,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -678,15 +678,6 @@ fn excused_seed_fails_without_excuses() {
     // The first seed needs one, until a protocol change alters the runs.
     let seed = (40..240).find(is_excused).expect("some seed needs an excuse");
     assert!(run(seed, &Overrides { no_excuses: true, ..overrides }).violation.is_some(), "seed {seed}");
-}
-
-/// Concurrent writers of a column all chose the microsecond after its newest cell.
-#[test]
-#[ignore = "check"]
-fn concurrent_cells_are_all_kept() {
-    for report in run_passing([38, 150, 189], &Overrides { models: true, ..Overrides::default() }) {
-        assert_eq!(report.stats.excuses[Excuse::CellCollision as usize], 0, "seed {}", report.options.seed);
-    }
 }
 
 /// Few seeds have object clients, because those runs are long. This test runs the first 20 that do.

@@ -229,19 +229,22 @@ pub(super) fn item_rows(items: &[ScanItem]) -> (&'static str, Vec<TableColumn>, 
         return ("Set", vec![column("VALUE")], rows);
     }
     let cells = items.iter().map(|ScanItem { address, item }| {
-        let cell = row::Cell::read(address.sort(), &item.versions)?;
-        Some(vec![
-            Cell::new(cell.column.family),
-            linked(&cell.column.name, address),
-            Cell::data(cell.value),
-            Cell::new(cell.time),
-        ])
+        let to_row = |cell: row::Cell| {
+            vec![
+                Cell::new(cell.column.family),
+                linked(&cell.column.name, address),
+                Cell::data(cell.value),
+                Cell::new(cell.time),
+            ]
+        };
+        let rows: Vec<_> = row::Cell::read(address.sort(), &item.versions).into_iter().map(to_row).collect();
+        (!rows.is_empty()).then_some(rows)
     });
     if let Some(rows) = cells.collect::<Option<Vec<_>>>().filter(|rows| !rows.is_empty()) {
         return (
             "Row",
             vec![column("FAMILY"), column("COLUMN"), column("VALUE"), TableColumn::number("TIME", 2)],
-            rows,
+            rows.into_iter().flatten().collect(),
         );
     }
     let rows = items.iter().map(|ScanItem { address, item }| {

@@ -4,7 +4,7 @@ use quorate_frontend::fake_node::wall_clock;
 use quorate_protocol::types::{WallTime, WriteId};
 
 use super::TestServer;
-use super::client::{TestResponse, get, put};
+use super::client::{TestResponse, call, get, put};
 
 const COLUMN: &str = "/v1/cell/t/k/family/column?versions=3";
 
@@ -68,4 +68,34 @@ fn new_cell_follows_a_timestamp_in_the_far_future() {
     server.send(&put(COLUMN, "node")).assert_status(200);
     send(&server, "no time", WriteId::new(u128::MAX), "1").assert_status(200);
     assert_eq!(values(&server), ["no time", "node", "future"]);
+}
+
+#[test]
+fn cells_with_one_microsecond_are_all_kept_and_trimmed_together() {
+    let server = TestServer::open();
+    let id = write_id(-60);
+    let same_time = WriteId::of_caller(id.caller() + 1_000, id.sequence());
+    send(&server, "one", id, "2").assert_status(200);
+    send(&server, "other", same_time, "2").assert_status(200);
+    assert_eq!(values(&server), ["other", "one"]);
+
+    let stored = || server.send(&get(COLUMN.replace("versions=3", "versions=9"))).json()["cells"].clone();
+    for (value, count) in [("a", 3), ("b", 4), ("c", 3)] {
+        server.send(&put(COLUMN, value)).assert_status(200);
+        assert_eq!(stored().as_array().unwrap().len(), count, "after {value}");
+    }
+    assert_eq!(values(&server), ["c", "b", "a"]);
+}
+
+#[test]
+fn supplied_timestamp_replaces_all_its_cells_and_a_delete_counts_each() {
+    let server = TestServer::open();
+    for id in [write_id(-60), write_id(-30)] {
+        send(&server, "one", id, "2").assert_status(200);
+        send(&server, "other", WriteId::of_caller(id.caller() + 1_000, id.sequence()), "2").assert_status(200);
+    }
+    let newest = server.send(&get(COLUMN)).json()["cells"][0]["time_micros"].clone();
+    server.send(&put(format!("{COLUMN}&time={newest}"), "corrected")).assert_status(200);
+    assert_eq!(values(&server), ["corrected", "other", "one"]);
+    assert_eq!(server.send(&call("DELETE", "/v1/row/t/k")).json()["deleted"], 3);
 }

@@ -8,7 +8,7 @@ use quorate_protocol::types::{Address, Expiry, ExpiryError, WallTime, WriteId};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{Cursor, CursorError, GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode};
 
-use super::{Cell, CellError, CellSelection, ColumnFamily, RowBuilder, Timestamp};
+use super::{Cell, CellError, CellSelection, ColumnFamily, RowBuilder, Timestamp, column_len};
 use crate::expiry::request_expiry;
 use crate::item_store::{Attempt, ItemsPage, QuorumOptions, TimedItemStore, read_page};
 
@@ -34,7 +34,7 @@ pub struct CellWrite<'a> {
     pub family: &'a ColumnFamily,
     /// The name of the column.
     pub column: Bytes,
-    /// The timestamp. By default, it is the time in the write ID.
+    /// The timestamp, whose cells the write replaces. By default, the write adds a cell at the time in its ID.
     pub time: Option<Timestamp>,
     /// The value.
     pub value: Bytes,
@@ -52,7 +52,7 @@ pub struct NewerCell {
 /// An item's sort key and its versions.
 type KeyedReply = (Bytes, GetReply);
 
-fn parse_cell((sort, reply): &KeyedReply) -> Option<Cell> {
+fn parse_cells((sort, reply): &KeyedReply) -> Vec<Cell> {
     Cell::read(sort, &reply.versions)
 }
 
@@ -79,7 +79,7 @@ where
         }
         loop {
             let ItemsPage { items, last_key, .. } = read_page(&self.items, range.clone()).await?;
-            let is_truncated = items.iter().filter_map(parse_cell).any(|cell| !page.push(cell));
+            let is_truncated = items.iter().flat_map(parse_cells).any(|cell| !page.push(cell));
             let Some(last_key) = last_key.filter(|_| !is_truncated) else {
                 let (cells, end) = page.finish(is_truncated);
                 return Ok((cells, end.map(Cursor::after)));
@@ -137,7 +137,7 @@ where
     fn find_newer(&self, cell: &CellWrite<'_>, existing: &[KeyedReply], write_id: WriteId) -> Option<NewerCell> {
         let now = self.items.now();
         let own = Timestamp::of_write(write_id, now).filter(|_| cell.time.is_none())?;
-        let time = existing.iter().filter_map(parse_cell).map(|cell| cell.time).max()?;
+        let time = existing.iter().flat_map(parse_cells).map(|cell| cell.time).max()?;
         (time >= own && earlier_attempt(existing, write_id).is_none()).then(|| NewerCell {
             time,
             next_write_id: WriteId::generate(
@@ -154,7 +154,7 @@ where
         write_id: WriteId,
         attempt: Attempt,
     ) -> Result<PutReply, I::Error> {
-        let cells: Vec<Cell> = existing.iter().filter_map(parse_cell).collect();
+        let cells: Vec<Cell> = existing.iter().flat_map(parse_cells).collect();
         let sort_key = match earlier_attempt(&existing, write_id) {
             Some(sort_key) => sort_key.clone(),
             None => family.sort_key(column, time, &cells, self.items.now(), write_id)?,
@@ -164,9 +164,13 @@ where
             family.excess_cells(&cells, &sort_key).into_iter().map(|cell| cell.sort.clone()).collect();
         let own = cells.iter().find(|cell| cell.sort == sort_key);
         let is_overtaken = own.is_some_and(|own| cells.iter().any(|cell| cell.time > own.time));
-        let quorum = self.quorum.for_timestamped(write_id, self.items.now());
-        let request =
-            quorum.put((self.address(sort_key)?, write_id), WriteMode::Replace, (value, expires_at), Bytes::new());
+        let (mode, quorum) = if family.versions() > 1 && time.is_none() {
+            // A concurrent write may have chosen the same sort key, and its cell must stay.
+            (WriteMode::Put, self.quorum)
+        } else {
+            (WriteMode::Replace, self.quorum.for_timestamped(write_id, self.items.now()))
+        };
+        let request = quorum.put((self.address(sort_key)?, write_id), mode, (value, expires_at), Bytes::new());
         let written = self.items.put_attempt(request, attempt).await?;
         // A late attempt adds nothing if its cell has been followed by others or deleted, so it must not make room.
         if !is_overtaken && written.versions > 0 {
@@ -183,7 +187,7 @@ where
         let mut deleted = 0;
         while let Some(range) = next.take() {
             let (found, rest) = self.read_key_page(range).await?;
-            deleted += found.len();
+            deleted += found.iter().flat_map(parse_cells).count();
             self.delete_all(found).await?;
             next = rest;
         }
@@ -194,7 +198,7 @@ where
     /// any.
     async fn read_key_page(&self, range: RangeRequest) -> Result<(Vec<KeyedReply>, Option<RangeRequest>), I::Error> {
         let ItemsPage { mut items, last_key, .. } = read_page(&self.items, range.clone()).await?;
-        items.retain(|item| parse_cell(item).is_some());
+        items.retain(|(sort, _)| column_len(sort).is_some());
         Ok((items, last_key.map(|last_key| range.after(&Cursor::after(last_key))).transpose()?))
     }
 

@@ -22,7 +22,7 @@ struct FakeRow(BTreeMap<Bytes, (WriteStamp, Bytes)>);
 
 impl FakeRow {
     fn cells(&self) -> impl Iterator<Item = Cell> {
-        self.0.iter().filter_map(|(sort, (stamp, value))| Cell::read(sort, [(*stamp, value)]))
+        self.0.iter().flat_map(|(sort, (stamp, value))| Cell::read(sort, [(*stamp, value)]))
     }
 
     fn column(&self, family: &ColumnFamily, name: &[u8]) -> Vec<Cell> {
@@ -167,9 +167,17 @@ fn last_write_is_newest_even_if_clocks_go_backward() {
 }
 
 #[test]
-fn cell_with_equal_timestamps_is_the_same_after_a_restore() {
-    let sort =
-        ColumnFamily::new("f", 1).unwrap().sort_key("c".into(), None, &[], WallTime::default(), WRITE_ID).unwrap();
+fn cells_with_equal_timestamps_are_the_same_after_a_restore() {
+    for kept in [1, 2] {
+        let family = ColumnFamily::new("f", kept).unwrap();
+        assert_restore_keeps_cells(
+            &family.sort_key("c".into(), None, &[], WallTime::default(), WRITE_ID).unwrap(),
+            kept,
+        );
+    }
+}
+
+fn assert_restore_keeps_cells(sort: &Bytes, count: u16) {
     let (one, other) = (Bytes::from("one"), Bytes::from("other"));
     for siblings in [[(&one, None), (&other, None)], [(&one, None), (&one, Some(WallTime::from_millis(9)))]] {
         let read = |actors: [u64; 2]| {
@@ -177,8 +185,9 @@ fn cell_with_equal_timestamps_is_the_same_after_a_restore() {
                 let stamp = WriteStamp::new(Hlc::from_bits(1), Dot::new(ActorId::new(actor), 1), value);
                 StampedValue { stamp, expires_at, value }
             });
-            Cell::read(&sort, versions).unwrap()
+            Cell::read(sort, versions)
         };
         assert_eq!(read([1, 2]), read([4, 3]));
+        assert_eq!(read([1, 2]).len(), usize::from(count));
     }
 }

@@ -152,7 +152,8 @@ impl Collector {
     fn push_cell(&mut self, address: &Address, item: &GetReply, versions: u16) -> bool {
         let key = address.key();
         let sort = address.sort();
-        let Some((cell, length)) = Cell::read(sort, &item.versions).zip(column_len(sort)) else {
+        let cells = Cell::read(sort, &item.versions);
+        let Some(length) = column_len(sort).filter(|_| !cells.is_empty()) else {
             self.skip(address);
             return true;
         };
@@ -164,7 +165,8 @@ impl Collector {
         }
         let first_cell = self.rows.last().filter(|row| row.key == key).map_or(0, |row| row.cells.len());
         let mut column = open.unwrap_or(OpenColumn { key: key.clone(), sort_prefix, earlier: 0, seen: 0, first_cell });
-        if column.seen < versions {
+        // A cursor cannot point into an item, so its cells are on one page.
+        for cell in cells.into_iter().take(versions.saturating_sub(column.seen).into()) {
             column.seen += u16::from(length < sort.len());
             self.insert_cell(cell, &column, versions);
         }

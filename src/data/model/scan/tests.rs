@@ -26,6 +26,7 @@ const ORDER: ScanOrder = ScanOrder { hash_seed: 7, partitions: 4 };
 #[derive(Debug, Clone)]
 struct Stored {
     value: Option<Bytes>,
+    older_sibling: Option<Bytes>,
     is_disputed: bool,
 }
 
@@ -51,7 +52,10 @@ fn storage_key(address: &Address) -> Bytes {
 
 fn reply_of(stored: &Stored) -> GetReply {
     let sample = Version::sample(Dot::new(ActorId::new(1), 1), WriteId::new(1));
-    let versions = stored.value.iter().map(|value| Version { value: value.clone(), ..sample.clone() }).collect();
+    let values = stored.value.iter().chain(&stored.older_sibling);
+    let version =
+        |(value, time): (&Bytes, u64)| Version { value: value.clone(), hlc: Hlc::from_bits(time), ..sample.clone() };
+    let versions = values.zip([2, 1]).map(version).collect();
     GetReply { token: Bytes::new(), versions, horizon: Hlc::ZERO }
 }
 
@@ -202,8 +206,12 @@ fn any_bytes(length: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
 }
 
 fn any_stored() -> impl Strategy<Value = Stored> {
-    (proptest::option::weighted(0.6, any_bytes(0..9)), proptest::bool::weighted(0.2))
-        .prop_map(|(value, is_disputed)| Stored { value, is_disputed })
+    let value = |probability| proptest::option::weighted(probability, any_bytes(0..9));
+    (value(0.6), value(0.2), proptest::bool::weighted(0.2)).prop_map(|(value, sibling, is_disputed)| Stored {
+        older_sibling: sibling.filter(|_| value.is_some()),
+        value,
+        is_disputed,
+    })
 }
 
 fn any_scan() -> impl Strategy<Value = TableScan> {
@@ -278,7 +286,12 @@ proptest! {
         let store = FakeStore::new(&scan.table, items, rows_max);
         let prefix = selection.prefix().unwrap();
         let mut counts = BTreeMap::new();
-        let mut expected = expected_items(&store, &scan);
+        let mut expected = Vec::new();
+        for (address, value) in expected_items(&store, &scan) {
+            let has_timestamp = crate::row::column_len(address.sort()) != Some(address.sort().len());
+            let sibling = store.rows[&storage_key(&address)].1.older_sibling.clone().filter(|_| has_timestamp);
+            expected.extend([value].into_iter().chain(sibling).map(|value| (address.clone(), value)));
+        }
         expected.retain(|(address, _)| {
             let Some(length) = crate::row::column_len(address.sort()) else { return false };
             let count = counts.entry((address.key().clone(), address.sort().slice(..length))).or_insert(0);
@@ -322,7 +335,7 @@ fn list(store: &FakeStore, mut listing: Listing) -> Vec<Address> {
 }
 
 fn live(value: &'static str) -> Stored {
-    Stored { value: Some(value.into()), is_disputed: false }
+    Stored { value: Some(value.into()), older_sibling: None, is_disputed: false }
 }
 
 fn number(number: usize) -> Bytes {
@@ -367,7 +380,7 @@ fn listing_of_an_ordered_table_seeks_to_its_stripes_and_the_prefix() {
 /// Each short range counts as a full page of rows, so ranges of two rows stand for 400,000 tombstones.
 #[test]
 fn page_over_many_tombstones_ends_with_a_cursor() {
-    let deleted = Stored { value: None, is_disputed: false };
+    let deleted = Stored { value: None, older_sibling: None, is_disputed: false };
     let items = (0..200).map(|at| (("k".into(), number(at)), deleted.clone()));
     let store = FakeStore::new(&table("t~1"), items.chain([(("k".into(), "z".into()), live("v"))]), 2);
     let scan = TableScan::new(table("t~1"));
@@ -379,7 +392,7 @@ fn page_over_many_tombstones_ends_with_a_cursor() {
 const LARGE_BYTES: usize = 1024 * 1024;
 
 fn large(is_disputed: bool) -> Stored {
-    Stored { value: Some(vec![0; LARGE_BYTES].into()), is_disputed }
+    Stored { value: Some(vec![0; LARGE_BYTES].into()), older_sibling: None, is_disputed }
 }
 
 #[test]

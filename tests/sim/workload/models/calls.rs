@@ -33,6 +33,8 @@ use crate::workload::item_store::{RequestFailed, SimItemStore};
 
 /// The number of attributes of a record, values of a set, and columns of a row.
 const FIELDS: usize = 4;
+/// The number of timestamps per millisecond that the clients choose for their cells.
+const CELL_MICROSECONDS: u64 = 2;
 /// The timeout of an update, and the longest wait for a lock.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of attempts of a write with an ID that an HTTP client makes.
@@ -158,7 +160,8 @@ impl Application {
         };
         if has_id {
             let now = WallTime::from_millis(WALL_START_MS.cast_unsigned() + self.now() / 1_000);
-            write.write_id = http.client.new_write_id(now, &mut self.rng);
+            write.write_id =
+                http.client.new_write_id(now, &mut self.rng).map(|write_id| self.limit_microsecond(write_id));
             write.attempt = http.client.first_attempt();
         }
         let may_retry = has_id && (self.key.model != Model::Column || self.has_time_ordered_ids(&http));
@@ -167,6 +170,7 @@ impl Application {
         while attempts_left > 0 {
             match http.send(&self.store, write.clone()).await {
                 Ok(WriteReply::NewerCell(write_id)) => {
+                    let write_id = self.limit_microsecond(write_id);
                     write.write_id = Some(write_id);
                     self.replace_write_id(call, write_id);
                 }
@@ -189,6 +193,14 @@ impl Application {
         let client_error = self.options.load.http.as_ref().map_or(0, |options| options.clock_error_ms_max);
         let error = Duration::from_millis(client_error + self.options.nemesis.clock_skew_ms_max);
         http.client.id_style == IdStyle::Marked && error < HLC_AHEAD_MAX
+    }
+
+    /// Gives the ID of a cell one of few microseconds, so that concurrent cells often share an item.
+    fn limit_microsecond(&self, write_id: WriteId) -> WriteId {
+        if self.key.model != Model::Column {
+            return write_id;
+        }
+        write_id.with_microsecond(write_id.microsecond() % CELL_MICROSECONDS)
     }
 
     fn replace_write_id(&self, call: usize, write_id: WriteId) {
@@ -239,7 +251,7 @@ impl Application {
         let WriteAttempt { call, action, strictness, write_id, attempt } = write;
         let began = self.key.history.borrow().calls[call].began;
         let supplied = write_id.and(Some(attempt));
-        let write_id = write_id.unwrap_or_else(|| self.store.new_write_id());
+        let write_id = write_id.unwrap_or_else(|| self.limit_microsecond(self.store.new_write_id()));
         let kind = match action {
             Action::Patch(_) => WriteKind::RecordUpdate,
             Action::Write(_) if self.key.model == Model::Row => WriteKind::OnlyCell,

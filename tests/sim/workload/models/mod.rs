@@ -351,6 +351,9 @@ fn inject_bug(bug: Option<SimBug>, request: &mut ItemRequest) {
         (Some(SimBug::IgnoreExistingCells), ItemRequest::Range(range)) if range.without_values => {
             range.until = [range.first.sort().as_ref(), &[0]].concat().into();
         }
+        (Some(SimBug::ReplaceConcurrentCell), ItemRequest::Put(put, _)) if put.mode == WriteMode::Put => {
+            put.mode = WriteMode::Replace;
+        }
         (Some(SimBug::NewCellOnRetry), ItemRequest::Put(put, Attempt::Repeat)) => {
             let mut sort = put.address.sort().to_vec();
             *sort.last_mut().expect("a cell has a sort key") ^= 1;
