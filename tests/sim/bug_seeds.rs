@@ -225,6 +225,8 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Version(VersionBug::ExpireAfterEdit), &[Checker::Versions], 20, 200),
     (SimBug::Version(VersionBug::ListPrefixOfMarkers), &[Checker::Versions], 1, 100),
     (SimBug::Version(VersionBug::DeleteNeedsSpace), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::AcceptOtherVersionId), &[Checker::Versions], 0, 100),
+    (SimBug::Version(VersionBug::ReservedIdIgnoresConditions), &[Checker::Versions], 0, 100),
     // Linearizable items.
     (SimBug::Shard(InjectedBug::AcceptBelowPromise), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::KeepOwnBase), &[Checker::Consensus], 1, 60),

@@ -2,30 +2,53 @@
 //!
 //! A copy sends nothing until all its bytes are stored, and each retry starts over. As at AWS, a slow one therefore
 //! gets status 200 early, then white space, and then its result or an `Error` document. The SDKs expect both.
-//! Such a response has no version IDs, because the ID of a version is not known before its commit.
+//! Such a response begins only once the operation has supplied its [`EarlyHeaders`], which name the versions.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
-use tokio::time::timeout;
+use tokio::sync::SetOnce;
+use tokio::time::{sleep, timeout};
 
 use crate::response;
 use crate::xml::DECLARATION;
 
 /// The time within which a failure still gets its own status. It is a third of the usual shortest read timeout.
 const STATUS_DELAY: Duration = Duration::from_secs(10);
+/// The time after which a copy prepares its early headers. That takes several round trips, and should end within
+/// [`STATUS_DELAY`].
+pub(super) const PREPARE_DELAY: Duration = Duration::from_secs(3);
 const SPACE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Returns the response of `operation`, or an early one if that takes long. The early response passes on only the XML
-/// body. Dropping it cancels the operation.
-pub(super) async fn respond(mut operation: BoxFuture<'static, Response>) -> Response {
-    if let Ok(response) = timeout(STATUS_DELAY, &mut operation).await {
-        return response;
+/// The headers that an operation's response will have if it succeeds. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(super) struct EarlyHeaders(Arc<SetOnce<HeaderMap>>);
+
+impl EarlyHeaders {
+    /// Allows the response to begin with these headers.
+    pub(super) fn set(&self, headers: HeaderMap) {
+        self.0.set(headers).expect("an operation supplies its headers once");
     }
+}
+
+/// Returns the response of `operation`, or an early one if that takes long. The early response has the `early` headers,
+/// and passes on only the XML body. Dropping it cancels the operation.
+pub(super) async fn respond(mut operation: BoxFuture<'static, Response>, early: EarlyHeaders) -> Response {
+    let headers = async {
+        sleep(STATUS_DELAY).await;
+        early.0.wait().await.clone()
+    };
+    let headers = tokio::select! {
+        biased;
+        response = &mut operation => return response,
+        headers = headers => headers,
+    };
     let rest = stream::unfold(Some(operation), |operation| async {
         let mut operation = operation?;
         Some(match timeout(SPACE_INTERVAL, &mut operation).await {
@@ -35,7 +58,9 @@ pub(super) async fn respond(mut operation: BoxFuture<'static, Response>) -> Resp
     });
     // XML allows white space only after the declaration.
     let declaration = stream::iter([Ok(Bytes::from_static(DECLARATION.as_bytes()))]);
-    response::xml_body(Body::from_stream(declaration.chain(rest)))
+    let mut response = response::xml_body(Body::from_stream(declaration.chain(rest)));
+    response.headers_mut().extend(headers);
+    response
 }
 
 /// Returns the XML document of a response without its declaration.

@@ -17,6 +17,7 @@ use crate::address::{AddressingStyle, S3Address};
 use crate::auth::{S3Caller, Trailers};
 use crate::checksum::{BodyHasher, ExpectedChecksums};
 use crate::error::{S3Result, body_error, invalid_argument, s3_error};
+use crate::keep_alive::EarlyHeaders;
 use crate::operations::Operation;
 use crate::query::Query;
 use crate::response::url_encode;
@@ -46,6 +47,8 @@ pub(super) struct S3Request {
     pub(super) trailers: Option<Trailers>,
     /// The decoded body. The mutex lets a handler take it while borrowing the other fields.
     pub(super) body: Mutex<Option<BodyStream>>,
+    /// The headers with which the response to a slow copy begins.
+    pub(super) early_headers: EarlyHeaders,
 }
 
 /// Returns the value of a header, or `None` if it is absent, empty or not UTF-8.

@@ -22,6 +22,7 @@ use crate::buckets::REGION;
 use crate::buckets::cors::{self, CorsRequest};
 use crate::error::{S3Error, S3Result, s3_error};
 use crate::error_xml::{error_response, listener_error};
+use crate::keep_alive::EarlyHeaders;
 use crate::operations::Operation;
 use crate::query::Query;
 use crate::request::{S3Request, parse_invocation};
@@ -111,7 +112,12 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
         Ok(AdmittedRequest::Operation { request, .. }) => Some(request.operation),
         _ => None,
     };
-    let is_copy = operation.is_some_and(Operation::is_copy);
+    let early_headers = match &admitted {
+        Ok(AdmittedRequest::Operation { request, .. }) if request.operation.is_copy() => {
+            Some(request.early_headers.clone())
+        }
+        _ => None,
+    };
     let is_metered_write = match &admitted {
         Ok(AdmittedRequest::Operation { request, .. }) => storage_quota::write_meter(request).is_some(),
         _ => false,
@@ -130,7 +136,10 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
         }
     };
     let finish = if is_metered_write { Either::Left(FinishOnDrop::new(finish)) } else { Either::Right(finish) };
-    let mut response = if is_copy { keep_alive::respond(Box::pin(finish)).await } else { finish.await };
+    let mut response = match early_headers {
+        Some(early_headers) => keep_alive::respond(Box::pin(finish), early_headers).await,
+        None => finish.await,
+    };
     if let Some(cors) = context.cors {
         cors.add_headers(&service.shared, response.headers_mut()).await;
     }
@@ -245,6 +254,7 @@ impl S3Service {
             headers,
             trailers,
             body,
+            early_headers: EarlyHeaders::default(),
         };
         Ok(AdmittedRequest::Operation { request, body_bytes })
     }

@@ -3,7 +3,7 @@
 //! The checker sees only requests and responses, with times in virtual nanoseconds. It uses the search of Wing and Gong
 //! (1993), with Lowe's cache of visited states. Three things keep that search small:
 //!
-//! - Versions must be added in the order of their IDs.
+//! - Versions must be added in the order of their IDs, except those whose IDs a slow copy has reserved.
 //! - A read that changes nothing takes effect as soon as it can.
 //! - A lifecycle rule deletes no version by itself. A version becomes *due*, and later calls show if it exists.
 //!
@@ -107,6 +107,8 @@ pub(crate) struct VersionHistory {
     pub(crate) calls: Vec<Call>,
     /// Whether the bucket has the rules of [`TagClass`], and one that removes markers without older versions.
     pub(crate) has_rules: bool,
+    /// The IDs that the attempts of slow copies have reserved, each with the ETag of its copy.
+    pub(crate) reserved: BTreeMap<VersionId, u64>,
 }
 
 /// A version in the list that the calls are compared with.
@@ -239,7 +241,11 @@ impl Prefix {
             next
         };
         let etag = content.map(|content| content.etag);
-        let fits = |next: &&KnownId| next.etag == etag && id.map_or(!next.is_acknowledged, |id| id == next.id);
+        let fits = |next: &&KnownId| {
+            next.etag == etag
+                && id.map_or(!next.is_acknowledged, |id| id == next.id)
+                && self.list.iter().all(|entry| entry.id < Some(next.id))
+        };
         let mut states = Vec::from_iter(known.get(self.added).filter(fits).map(|next| with(Some(next.id))));
         let was_seen = etag.is_some() && known.iter().any(|other| other.etag == etag);
         if id.is_none() && !was_seen {
@@ -300,6 +306,35 @@ impl VersionHistory {
         });
     }
 
+    /// Returns the states after a copy has stored its version under a reserved ID. It may do so below newer versions
+    /// only if neither it nor the put of the current version has a condition.
+    fn add_reserved(&self, prefix: &Prefix, call: &Call, content: Content, id: VersionId) -> Vec<Prefix> {
+        let earlier = self.calls.iter().filter(|other| other.ended.is_some_and(|ended| ended < call.began));
+        if earlier.flat_map(Call::shown).any(|version| version.id >= id) {
+            return Vec::new();
+        }
+        let is_unconditional_put = |entry: &ListEntry| {
+            let is_its_put = |other: &Call| match (&other.action, entry.content) {
+                (Action::Add { content: Some(put), .. }, Some(current)) => put.etag == current.etag,
+                _ => false,
+            };
+            self.calls.iter().any(|other| is_its_put(other) && other.condition == Condition::None)
+        };
+        let mut states = Vec::new();
+        for state in prefix.with_each_current() {
+            let list = &state.list;
+            let first = list.iter().rposition(|entry| entry.id.is_some_and(|other| other < id)).map_or(0, |at| at + 1);
+            let last = list.iter().position(|entry| entry.id > Some(id)).unwrap_or(list.len());
+            let may_be_below = call.condition == Condition::None && list.last().is_some_and(is_unconditional_put);
+            for at in (first..=last).filter(|at| *at == list.len() || may_be_below) {
+                let mut next = state.clone();
+                next.list.insert(at, ListEntry { id: Some(id), content: Some(content), is_due: false });
+                states.push(next);
+            }
+        }
+        states
+    }
+
     /// Returns the states in which the call with this index can leave the object.
     fn apply(&self, known: &[KnownId], prefix: &Prefix, index: usize) -> Vec<Prefix> {
         let call = &self.calls[index];
@@ -315,6 +350,12 @@ impl VersionHistory {
                 after.extend(state.replace_null(content));
             }
             after.extend(state.add(known, content, id));
+            let Some(content) = content else { continue };
+            for (&reserved, &etag) in &self.reserved {
+                if etag == content.etag && id.is_none_or(|id| id == reserved) {
+                    after.extend(self.add_reserved(&state, call, content, reserved));
+                }
+            }
         }
         for state in &mut after {
             state.applied[index] = true;
@@ -357,7 +398,8 @@ impl VersionHistory {
 
     /// Checks that every call takes effect at one instant between its start and its end.
     fn check(&self) -> Result<(), String> {
-        let known = self.known_ids();
+        let mut known = self.known_ids();
+        known.retain(|known| !self.reserved.contains_key(&known.id));
         let mut visited = BTreeSet::new();
         let mut queue = VecDeque::from([Prefix { list: Vec::new(), added: 0, applied: vec![false; self.calls.len()] }]);
         let mut furthest = (0, 0);

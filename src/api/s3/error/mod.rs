@@ -113,6 +113,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::Record(_)
         | ObjectError::UndecodableHead(_)
         | ObjectError::UndecodableVersion(..)
+        | ObjectError::OtherVersion(_)
         | ObjectError::OutcomeUnknown(_) => Code::InternalError,
         ObjectError::Store(failure) if failure.cause == FailureCause::StorageQuota => Code::QuotaExceeded,
         ObjectError::Store(failure) => match failure.code {

@@ -18,7 +18,7 @@ use crate::checksum::{
     parse_type, type_name,
 };
 use crate::error::{S3Result, invalid_argument, no_such_upload, s3_error, to_s3_error, to_upload_error};
-use crate::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length, set_source_version};
+use crate::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length, version_headers};
 use crate::request::{BodyStream, S3Request};
 use crate::response::{self, set_etag, set_header};
 use crate::transfer::storage_quota::{UploadSpace, declared_size};
@@ -120,7 +120,8 @@ pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
     let upload = require_upload(request).await?;
     let source = open_copy_source(request).await?;
     let size = source.info().size;
-    let source_version = source.info().version;
+    let headers = version_headers(None, source.info().version);
+    request.early_headers.set(headers.clone());
     let range = request.header(COPY_RANGE).map_or(Ok(0..size), |header| parse_copy_range(header, size))?;
     let _space = UploadSpace::reserve(request, range.end - range.start).await?;
     let body = body_stream(request.caller.clone(), source, range);
@@ -129,7 +130,7 @@ pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
     let mut xml = XmlWriter::without_namespace("CopyPartResult");
     xml.checksum(checksum).etag(&part.etag).time("LastModified", WallTime::from_millis(part.modified));
     let mut response = xml.respond();
-    set_source_version(response.headers_mut(), source_version);
+    response.headers_mut().extend(headers);
     Ok(response)
 }
 

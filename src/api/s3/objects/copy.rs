@@ -4,7 +4,8 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
 use quorate_model::objects::{
-    BucketName, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels, ObjectName, VersionId, Versioning,
+    Announcement, BucketName, EarlyResponse, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels,
+    ObjectName, VersionId, Versioning,
 };
 
 use super::conditions::check_copy_source;
@@ -16,6 +17,7 @@ use crate::buckets::{acl, versioning};
 use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
 use crate::encryption;
 use crate::error::{S3Result, invalid_argument, no_such_key, s3_error, to_s3_error};
+use crate::keep_alive::PREPARE_DELAY;
 use crate::query::url_decode;
 use crate::request::{S3Request, header_text};
 use crate::response::set_header;
@@ -63,15 +65,19 @@ pub(crate) async fn open_copy_source(request: &S3Request) -> S3Result<Object<Nod
     Ok(object)
 }
 
-/// Names the version that a copy has read, if it has an ID.
-pub(crate) fn set_source_version(headers: &mut HeaderMap, version: Option<VersionId>) {
-    if let Some(version) = version {
-        set_header(headers, "x-amz-copy-source-version-id", version.to_string());
+/// Returns the headers that name the version that a copy has added and the one that it has read, if they have IDs.
+pub(crate) fn version_headers(added: Option<VersionId>, source: Option<VersionId>) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    set_version(&mut headers, added);
+    if let Some(version) = source {
+        set_header(&mut headers, "x-amz-copy-source-version-id", version.to_string());
     }
+    headers
 }
 
 /// Copies an object by streaming its bytes through this node. The copy shares no chunks with the source.
 pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
+    let is_slow = tokio::time::sleep(PREPARE_DELAY);
     let target = (request.bucket(), request.key());
     let names = CopySource::parse(&request.headers)?;
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
@@ -116,16 +122,32 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
         if is_guarded { ObjectCondition::Unchanged(etag.clone(), old_labels.clone().into()) } else { condition };
     let _space = UploadSpace::for_object(request, &labels, size).await?;
     let body = hasher.wrap(body_stream(request.caller.clone(), source, 0..size));
-    let stored = match request.objects().put(target, &condition, labels, body, || hasher.finish(&expected)).await {
+    // An earlier attempt may have read another version, unless the request names one.
+    let named_version = source_version.filter(|_| names.version.is_some());
+    let mut announced_source = None;
+    let begin = |Announcement { version, is_stored }| {
+        announced_source = if is_stored { named_version } else { source_version };
+        request.early_headers.set(version_headers(version, announced_source));
+    };
+    let mut copied_etag = String::new();
+    let digest = || hasher.finish(&expected).inspect(|digest| copied_etag.clone_from(&digest.etag));
+    let early = EarlyResponse { is_slow, begin };
+    let stored = match request.objects().put_announcing(target, &condition, labels, body, digest, early).await {
         Err(ObjectError::ConditionFailed(_)) if is_guarded => Err(ObjectError::Contended),
         other => other,
     };
     let stored = stored.map_err(to_s3_error)?;
+    let source_version = if stored.etag == copied_etag { source_version } else { named_version };
+    if announced_source.is_some() && announced_source != source_version {
+        return Err(s3_error!(
+            InternalError,
+            "another attempt of this request has copied another version; retry the request"
+        ));
+    }
     let checksum = Checksum::of(&stored.labels);
     let mut xml = XmlWriter::without_namespace("CopyObjectResult");
     xml.checksum(checksum).optional("ChecksumType", checksum.map(Checksum::type_name));
     let mut response = xml.etag(&stored.etag).time("LastModified", stored.modified).respond();
-    set_version(response.headers_mut(), stored.version);
-    set_source_version(response.headers_mut(), source_version);
+    response.headers_mut().extend(version_headers(stored.version, source_version));
     Ok(response)
 }

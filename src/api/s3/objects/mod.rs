@@ -14,7 +14,7 @@ mod versions;
 
 pub(super) use attributes::{ATTRIBUTES, attributes};
 pub(super) use conditions::write_condition;
-pub(super) use copy::{COPY_SOURCE, CopySource, copy, open_copy_source, set_source_version};
+pub(super) use copy::{COPY_SOURCE, CopySource, copy, open_copy_source, version_headers};
 pub(super) use delete::{delete, delete_many};
 pub(super) use labels::{STORAGE_CLASSES, STORED_HEADERS, parse_labels};
 pub(super) use put::{post, put, require_length};

@@ -153,6 +153,26 @@ async fn late_copy_changes_nothing_after_its_source_was_not_found() {
 }
 
 #[tokio::test]
+async fn retried_copy_does_not_name_a_source_version_that_was_not_copied() {
+    let (_, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    assert_eq!(send(&s3, "PUT", "/photos?versioning", enabled).await.status(), 200);
+    let copy = async |retry| {
+        let headers =
+            [("amz-sdk-invocation-id", "b1946ac9"), ("amz-sdk-request", retry), ("x-amz-copy-source", "/photos/dog")];
+        let response = send_with_headers(&s3, "PUT", "/photos/cat", "", &headers).await;
+        ["x-amz-version-id", "x-amz-copy-source-version-id"].map(|name| response.headers().get(name).cloned())
+    };
+    let source = send(&s3, "PUT", "/photos/dog", "old").await.headers().get("x-amz-version-id").cloned();
+    let first = copy("attempt=1").await;
+    assert!(first[0].is_some() && source.is_some() && first[1] == source, "{first:?}");
+    assert_eq!(copy("attempt=2").await, first);
+    send(&s3, "PUT", "/photos/dog", "new").await;
+    assert_eq!(copy("attempt=3").await, [first[0].clone(), None]);
+}
+
+#[tokio::test]
 async fn different_put_with_a_used_invocation_id_is_refused() {
     let (_, s3) = open();
     send(&s3, "PUT", "/photos", "").await;

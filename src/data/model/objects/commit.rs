@@ -36,6 +36,7 @@ use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, revi
 use super::upload::upload_address;
 use super::versions::head::Head;
 use super::versions::injected_bug::{VersionBug, has_bug};
+use super::versions::reservation::Reservation;
 use super::versions::{ObjectVersion, VersionId, Versioning};
 use crate::registers::{RecentDeletes, RegisterStore};
 
@@ -108,6 +109,8 @@ pub(super) struct Commit<'a> {
     /// The new manifest, or `None` for a delete.
     new: Option<&'a Manifest>,
     original: Option<Original>,
+    /// The ID that a slow put has [reserved](super::versions::reservation).
+    reserved_id: Option<VersionId>,
     /// The bucket's record at its latest read.
     record: Option<BucketRecord>,
     /// Whether the bucket existed after the head did. If it is being deleted, object GC will then find the head.
@@ -133,7 +136,17 @@ impl<'a> Commit<'a> {
         original: Option<Original>,
     ) -> Self {
         let is_versioned = original.is_some_and(|original| original.id.is_some());
-        Self { bucket, name, condition, new, original, record: None, has_confirmed_bucket: false, is_versioned }
+        Self {
+            bucket,
+            name,
+            condition,
+            new,
+            original,
+            reserved_id: None,
+            record: None,
+            has_confirmed_bucket: false,
+            is_versioned,
+        }
     }
 
     /// Supplies the bucket's record, which a put needs before it can create an object without a read.
@@ -151,8 +164,16 @@ impl<'a> Commit<'a> {
         self.original?.id
     }
 
+    /// Returns the ID of the new version, unless that is the revision of the commit.
+    fn fixed_id(&self) -> Option<VersionId> {
+        self.kept_id().or(self.reserved_id)
+    }
+
     /// Returns the write that replaces `head`, which must be settled.
     fn change(&self, mut head: Head) -> Change {
+        if let Some(id) = self.reserved_id {
+            return head.add_reserved(id, self.new);
+        }
         let preserved_time = self.original.map(|original| original.write_time);
         match (self.original, self.new) {
             (Some(Original { write_time, id: Some(id) }), new) => {
@@ -276,9 +297,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         known: Option<GetReply>,
         mut commit: Commit<'_>,
     ) -> Result<Committed, StoreError<I>> {
+        commit.reserved_id = self.reservation.as_deref().and_then(Reservation::finish);
+        commit.is_versioned |= commit.reserved_id.is_some();
         let mut target = self.target(manifest_address(commit.bucket, commit.name));
         // Later versions must get greater IDs, whatever the clocks.
-        target.revision_floor = commit.kept_id().filter(|id| *id != VersionId::NULL).map(VersionId::revision);
+        target.revision_floor = commit.fixed_id().filter(|id| *id != VersionId::NULL).map(VersionId::revision);
         let mut result = self.try_commit(&mut target, content, known, &mut commit).await;
         let ends_without_write = match &result {
             Ok(outcome) => matches!(outcome, CommitOutcome::AlreadyAbsent | CommitOutcome::Superseded),
@@ -295,7 +318,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let outcome = result?;
         let version = match outcome {
             CommitOutcome::Written(revision) | CommitOutcome::WrittenEarlier(revision) if commit.is_versioned => {
-                commit.kept_id().or(Some(VersionId::of_commit(revision)))
+                commit.fixed_id().or(Some(VersionId::of_commit(revision)))
             }
             _ => None,
         };
@@ -422,6 +445,9 @@ impl<I: RegisterStore> ObjectStore<I> {
                 // A completion whose version is in a row is a repeat, even if its condition no longer holds.
                 if let Err(failed) = condition.check((bucket, name), head.manifest()) {
                     return self.check_upload(commit).await.and(Err(failed));
+                }
+                if commit.reserved_id.is_some_and(|id| !head.admits_reserved(id, condition)) {
+                    return Err(ObjectError::Contended);
                 }
             }
             let (checked, settled) =

@@ -125,6 +125,10 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// A write got no decision. The operation may have been applied or may still be, so a retry can fail its condition.
     #[error("the outcome of the write is unknown, and it may still be applied: {0}")]
     OutcomeUnknown(Box<E>),
+    /// Another attempt of the put has stored the version, and this attempt has announced another ID. A retry reports
+    /// the right one.
+    #[error("another attempt of this request has stored the object, and not as the version {0}; retry the request")]
+    OtherVersion(VersionId),
     /// A request to the item store failed. The object or bucket is unchanged.
     #[error(transparent)]
     Store(Box<E>),

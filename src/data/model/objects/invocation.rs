@@ -60,6 +60,12 @@ pub(super) enum TargetWrite {
     ConditionFailed(GetReply),
 }
 
+impl TargetWrite {
+    fn earlier_revision(self) -> Option<Revision> {
+        if let Self::AppliedEarlier(revision) = self { Some(revision) } else { None }
+    }
+}
+
 /// The linearizable item in which a request takes effect.
 pub(super) struct Target<'a, I> {
     store: &'a ObjectStore<I>,
@@ -114,14 +120,10 @@ impl<I: RegisterStore> Target<'_, I> {
 
     /// Ends the request without a write. Returns the revision of an earlier attempt that was applied, if any.
     pub(super) async fn resolve(&mut self) -> Result<Option<Revision>, StoreError<I>> {
-        // A client that accepts the response to its first attempt has sent no other.
-        if self.store.invocation.is_none_or(|invocation| invocation.attempt == Attempt::First) {
+        if self.is_first_attempt() {
             return Ok(None);
         }
-        Ok(match self.write_if(Condition::None, Change::Resolve).await? {
-            TargetWrite::AppliedEarlier(revision) => Some(revision),
-            _ => None,
-        })
+        Ok(self.write_if(Condition::None, Change::Resolve).await?.earlier_revision())
     }
 
     /// Returns whether no attempt has decided the request yet.
@@ -129,8 +131,24 @@ impl<I: RegisterStore> Target<'_, I> {
         if self.store.invocation.is_none() {
             return Ok(true);
         }
+        Ok(matches!(self.probe().await?, TargetWrite::ConditionFailed(_)))
+    }
+
+    /// Like [`Self::resolve`], but does not end the request.
+    pub(super) async fn find_earlier(&mut self) -> Result<Option<Revision>, StoreError<I>> {
+        if self.is_first_attempt() {
+            return Ok(None);
+        }
+        Ok(self.probe().await?.earlier_revision())
+    }
+
+    /// Returns whether the client has sent no other attempt, provided that it accepts the response to this one.
+    fn is_first_attempt(&self) -> bool {
+        self.store.invocation.is_none_or(|invocation| invocation.attempt == Attempt::First)
+    }
+
+    async fn probe(&mut self) -> Result<TargetWrite, StoreError<I>> {
         // Only a write is compared with the receipts. This one cannot apply, and unlike a `Resolve` cancels nothing.
-        let never = Condition::Revision(Revision::new(u64::MAX));
-        Ok(matches!(self.write_if(never, Change::Delete).await?, TargetWrite::ConditionFailed(_)))
+        self.write_if(Condition::Revision(Revision::new(u64::MAX)), Change::Delete).await
     }
 }

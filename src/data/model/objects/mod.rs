@@ -91,6 +91,7 @@ pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
 pub use usage::{MANIFEST_BYTES_MIN, added_bytes, manifest_bytes};
 pub use versions::injected_bug::VersionBug;
 pub use versions::listing::{ListedVersion, VersionListing};
+pub use versions::reservation::{Announcement, EarlyResponse};
 pub use versions::rows::{VersionReader, parse_row_key, rows_without_head};
 pub(crate) use versions::turns::WriteTurns;
 pub use versions::{ObjectVersion, VersionId, VersionIdError, Versioning};

@@ -29,7 +29,7 @@ use super::error::ObjectError;
 use super::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX};
 use super::multipart::{PART_BYTES_MIN, PartSelection};
 use super::names::{BucketName, ObjectName};
-use super::store::{CasResult, ObjectStore, StoreError, if_unchanged, write_error};
+use super::store::{ObjectStore, StoreError, if_unchanged, write_error};
 use super::tags::{TAG_BYTES_MAX, validate_tags};
 use super::upload::upload_address;
 use super::versions::VersionId;
@@ -188,8 +188,13 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(Some(revision))
     }
 
-    /// Writes a tombstone and its GC tombstone record, unless the item has changed since `found`.
-    pub(super) async fn delete_for_gc(&self, address: Address, found: &GetReply) -> Result<CasResult, StoreError<I>> {
+    /// Writes a tombstone and its GC tombstone record, unless the item has changed since `found`. Returns the
+    /// revision of the tombstone, or else the item's current state.
+    pub(super) async fn delete_for_gc(
+        &self,
+        address: Address,
+        found: &GetReply,
+    ) -> Result<Result<Revision, GetReply>, StoreError<I>> {
         let write = registers::write(&self.items, address.clone(), if_unchanged(found)?, Change::Delete);
         let decision = write.await.map_err(write_error)?;
         if let Some(current) = decision.current {
@@ -197,7 +202,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         // The record must last as long as a restore recognizes the tombstone, so it gets the longest grace period.
         let record = tombstone_record_address(&address, decision.revision);
-        self.put_expiring(record, found.token.clone(), self.grace.idle_multipart_ms).await.map(Ok)
+        self.put_expiring(record, found.token.clone(), self.grace.idle_multipart_ms)
+            .await
+            .map(|()| Ok(decision.revision))
     }
 
     async fn restore_parts(

@@ -3,6 +3,7 @@
 //! Buckets, manifests, uploads and parts are linearizable items. Chunks and the GC table are ordinary items, which use
 //! a strict majority of their owners regardless of the cluster's default quorums.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use super::error::ObjectError;
 use super::gc_record::GcGracePeriods;
 use super::invocation::Invocation;
 use super::record;
+use super::versions::reservation::Reservation;
 use crate::item_store::{ItemStore, QuorumOptions, read_page_with};
 use crate::registers::{self, RegisterStore, WriteError};
 
@@ -28,6 +30,8 @@ pub struct ObjectStore<I> {
     pub(super) items: I,
     pub(super) grace: GcGracePeriods,
     pub(super) invocation: Option<Invocation>,
+    /// The reservation of the put for which this store was cloned, if that may announce its version ID.
+    pub(super) reservation: Option<Arc<Reservation>>,
 }
 
 /// The error type of an object store that is built on the item store `I`.
@@ -49,7 +53,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Creates an object store with custom GC grace periods, such as the short ones of the simulator.
     #[must_use]
     pub const fn with_grace_periods(items: I, grace: GcGracePeriods) -> Self {
-        Self { items, grace, invocation: None }
+        Self { items, grace, invocation: None, reservation: None }
     }
 
     pub(super) fn with_purpose(&self, purpose: WritePurpose) -> Self {
@@ -96,7 +100,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 match self.delete_for_gc(address.clone(), &found).await? {
                     // The revision of an absent item can change without any write.
                     Err(current) if current.versions.is_empty() => found = current,
-                    decided => return Ok(decided),
+                    decided => return Ok(decided.map(drop)),
                 }
             }
             return Err(ObjectError::Contended);

@@ -37,6 +37,7 @@ use super::read::{ObjectInfo, manifest_address};
 use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, upload_address};
 use super::versions::head::Head;
+use super::versions::reservation::Reservation;
 use super::versions::{VersionId, Versioning};
 use crate::registers::RegisterStore;
 
@@ -162,7 +163,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let (recorded, known) = join(self.create_register(address.clone(), upload.encode()), early_read).await;
         recorded?;
         if let Some(Ok(found)) = &known {
-            upload.version_floor = version_floor_of(found, original);
+            upload.version_floor = self.version_floor_of(found, original);
         }
         let mut lease = UploadLease { address, extent: id, reserved, touched: now };
         let record = |reserved, touched| Upload { touched, reserved, ..upload.clone() }.encode();
@@ -219,7 +220,18 @@ impl<I: RegisterStore> ObjectStore<I> {
         if bucket_record.versioning == Versioning::Disabled {
             return Ok(VersionId::NULL);
         }
-        Ok(version_floor_of(&self.read(manifest_address(bucket, name)).await?, original))
+        let found = self.read(manifest_address(bucket, name)).await?;
+        Ok(self.version_floor_of(&found, original))
+    }
+
+    /// Returns the [`Upload::version_floor`] for a head that was read as `found`. A restore may keep a lower ID, and a
+    /// slow put may have reserved one.
+    fn version_floor_of(&self, found: &GetReply, original: Option<Original>) -> VersionId {
+        if self.reservation.as_deref().is_some_and(Reservation::has_started) {
+            return VersionId::NULL;
+        }
+        let current = Head::of(found).unwrap_or_default().current_id().unwrap_or(VersionId::NULL);
+        original.and_then(|original| original.id).map_or(current, |kept| kept.min(current))
     }
 
     /// Runs the `cleanup` of a failed write for at most [`CLEANUP_TIMEOUT`]. Object GC does the rest.
@@ -237,19 +249,21 @@ impl<I: RegisterStore> ObjectStore<I> {
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         manifest: Manifest,
-        Committed { outcome, version, .. }: Committed,
+        Committed { outcome, mut version, .. }: Committed,
     ) -> Result<ObjectInfo, StoreError<I>> {
+        // Only this attempt knows its reserved ID, and the time of the version depends on its position.
+        if let Some(id) = self.reservation.as_deref().and_then(Reservation::finish)
+            && let Some(found) = self.read_version((bucket, name), Some(id)).await?
+            && let Some(info) = ObjectInfo::of(name, found, true)
+        {
+            return Ok(info);
+        }
         if let CommitOutcome::WrittenEarlier(revision) = outcome {
-            let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
-            // Versioning may have been enabled between the attempts.
-            for id in [VersionId::of_commit(revision), VersionId::NULL] {
-                let found = self.find_version((bucket, name), &head, id).await?;
-                let found =
-                    found.filter(|found| id != VersionId::NULL || found.write_time.to_bits() == revision.as_u64());
-                if let Some(info) = found.and_then(|found| ObjectInfo::of(name, found, head.is_versioned)) {
-                    return Ok(info);
-                }
+            if let Some(info) = self.find_committed((bucket, name), revision).await? {
+                return Ok(info);
             }
+            // The attempt that was applied may have reserved an ID.
+            version = version.filter(|_| self.reservation.is_none());
         }
         Ok(ObjectInfo::new(name, version, manifest, outcome.modified(self.items.now())))
     }
@@ -320,10 +334,4 @@ impl<I: RegisterStore> ObjectStore<I> {
         let deleted = stream::iter(0..chunks).map(|number| self.remove(chunk_address(extent, number), Bytes::new()));
         deleted.buffer_unordered(DELETE_CONCURRENCY).try_fold(0, async |count, ()| Ok(count + 1)).await
     }
-}
-
-/// Returns the [`Upload::version_floor`] for a head that was read as `found`. A restore may keep a lower ID.
-fn version_floor_of(found: &GetReply, original: Option<Original>) -> VersionId {
-    let current = Head::of(found).unwrap_or_default().current_id().unwrap_or(VersionId::NULL);
-    original.and_then(|original| original.id).map_or(current, |kept| kept.min(current))
 }

@@ -7,10 +7,15 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::FutureExt as _;
+use futures_util::future::{join, select};
 use quorate_model::item_store::{Attempt, ItemStore as _};
-use quorate_model::objects::{Deletion, Invocation, ObjectCondition, ObjectError, PartSelection, VersionId};
+use quorate_model::objects::{
+    Announcement, Deletion, EarlyResponse, Invocation, ObjectCondition, ObjectError, ObjectInfo, ObjectStore,
+    PartSelection, VersionId,
+};
 use quorate_protocol::purge::PurgeEpoch;
+use tokio::sync::oneshot;
 
 use super::Shared;
 use super::objects::{BucketAccess, Failure, SimBucket, body, encode_tags, labels};
@@ -23,6 +28,8 @@ use crate::workload::item_store::SimItemStore;
 const ATTEMPTS_MAX: usize = 4;
 /// The number of unanswered writes to an object after which the clients wait or move on. Each widens the search.
 const UNKNOWN_WRITES_MAX: usize = 6;
+/// The time after which a copy announces its version ID. The clients wait several times as long.
+const SLOW_COPY: Duration = Duration::from_millis(10);
 /// The number of the newest buckets on which object GC runs.
 const COLLECTED_BUCKETS: usize = 3;
 
@@ -42,6 +49,8 @@ struct Write {
     condition: Condition,
     /// The multipart upload that the write completes.
     upload: Option<u128>,
+    /// The time for which the source of a copy stalls in this attempt, if the write is one.
+    copy_time: Option<Duration>,
 }
 
 impl Client {
@@ -139,14 +148,16 @@ impl Client {
             history.calls.push(call.clone());
             history.calls.len() - 1
         });
-        let write = Write { object, action, condition, upload };
+        let write = Write { object, action, condition, upload, copy_time: None };
+        let is_copy = self.options.copies > 0 && upload.is_none() && self.rng.chance(self.options.copies);
         let invocation_id = self.rng.chance(700_000).then(|| self.next_serial().to_be_bytes());
         let epoch = self.shared.epoch.get();
         // A completion can be repeated even without an invocation ID.
         let attempts = if invocation_id.is_some() || upload.is_some() { ATTEMPTS_MAX } else { 1 };
         for attempt in [Attempt::First].into_iter().chain([Attempt::Repeat].repeat(attempts - 1)) {
             let invocation = invocation_id.map(|id| Invocation::new("key", &id, attempt));
-            let write = write.clone();
+            let copy_time = is_copy.then(|| Duration::from_millis(self.rng.between(0, self.options.timeout_ms)));
+            let write = Write { copy_time, ..write.clone() };
             let execute = async move |access: BucketAccess| write.execute(&access, invocation).await;
             let Some(Ok(result)) = self.attempt(bucket, epoch, execute).await else {
                 self.pause(self.options.timeout_ms / 2).await;
@@ -259,6 +270,38 @@ async fn upload_part(access: &BucketAccess, object: usize, content: Content) -> 
 }
 
 impl Write {
+    /// Runs an attempt of a copy, and returns the ID in the headers of its response.
+    async fn copy(
+        &self,
+        access: &BucketAccess,
+        objects: &ObjectStore<SimItemStore>,
+        condition: &ObjectCondition,
+        content: Content,
+        time: Duration,
+    ) -> Result<Option<VersionId>, Failure> {
+        let is_versioned = access.bucket.is_versioned.get();
+        let source = Box::pin(access.store.sleep(time).map(|()| body(content.etag)).flatten_stream());
+        let (sender, receiver) = oneshot::channel::<Announcement>();
+        let begin = |announcement| sender.send(announcement).expect("the receiver outlives the put");
+        let early = EarlyResponse { is_slow: access.store.sleep(SLOW_COPY), begin };
+        let etag = || Ok(content.etag.to_string());
+        let put = objects.put_announcing(access.path(self.object), condition, labels(content), source, etag, early);
+        // The checker must know a reserved ID even if the process crashes before the put ends.
+        let record = receiver.map(|announcement| {
+            let announcement = announcement.ok()?;
+            match announcement.version {
+                _ if announcement.is_stored => {}
+                Some(id) => drop(access.history(self.object, |history| history.reserved.insert(id, content.etag))),
+                None if is_versioned => access.report("a slow copy has announced no version ID"),
+                None => {}
+            }
+            Some(announcement)
+        });
+        let (stored, announcement) = join(put, record).await;
+        let stored = stored?;
+        Ok(announcement.map_or(stored.version, |announcement| announcement.version))
+    }
+
     /// Runs one attempt, and returns the action with its result.
     async fn execute(self, access: &BucketAccess, invocation: Option<Invocation>) -> Result<Action, Failure> {
         let objects = access.objects().with_invocation(invocation);
@@ -272,11 +315,17 @@ impl Write {
             Action::Add { content: Some(content), .. } => {
                 let etag = || Ok(content.etag.to_string());
                 let parts = [PartSelection { number: 1, etag: Some(content.etag.to_string()) }];
-                let stored = match self.upload {
-                    Some(upload) => objects.complete((bucket, name, upload), &condition, &parts, |_| etag()).await,
-                    None => objects.put(path, &condition, labels(content), body(content.etag), etag).await,
+                let id_of = |info: ObjectInfo| info.version.or(Some(VersionId::NULL));
+                let id = match (self.upload, self.copy_time) {
+                    (Some(upload), _) => {
+                        objects.complete((bucket, name, upload), &condition, &parts, |_| etag()).await.map(id_of)
+                    }
+                    (None, Some(time)) => self.copy(access, &objects, &condition, content, time).await,
+                    (None, None) => {
+                        objects.put(path, &condition, labels(content), body(content.etag), etag).await.map(id_of)
+                    }
                 };
-                stored.map(|info| Action::Add { content: Some(content), id: info.version.or(Some(VersionId::NULL)) })
+                id.map(|id| Action::Add { content: Some(content), id })
             }
             Action::Add { content: None, .. } => objects.delete(bucket, name, &condition).await.map(|deletion| {
                 let id = if let Deletion::Marker(id) = deletion { id } else { VersionId::NULL };

@@ -30,6 +30,8 @@ pub struct VersionOptions {
     pub rules: u32,
     /// The probability that a put is a multipart upload.
     pub multipart: u32,
+    /// The probability that any other put is a copy, whose source may be so slow that it announces its version ID.
+    pub copies: u32,
     /// The time after which a client gives up on an attempt, which keeps running, in milliseconds.
     pub timeout_ms: u64,
     /// The probability that a request to the store stalls before it is sent.
@@ -97,6 +99,7 @@ fn add_clients(options: &mut SimOptions) {
         write_stalls: rng.pick(&[0, 10_000, 100_000]),
         stall_ms_max: rng.pick(&[100, 500, 2_000]),
         crashes: rng.pick(&[0, 0, 5_000, 20_000]),
+        copies: rng.pick(&[0, 200_000, 600_000]),
     };
 }
 
@@ -119,7 +122,12 @@ pub(crate) fn expose(options: &mut SimOptions, bug: VersionBug) {
     load.write_stalls = 50_000;
     load.stall_ms_max = 300;
     load.rules = 0;
+    load.copies = 0;
     match bug {
+        VersionBug::AcceptOtherVersionId | VersionBug::ReservedIdIgnoresConditions => {
+            load.multipart = 0;
+            load.copies = 600_000;
+        }
         VersionBug::EnableChangesGeneration | VersionBug::ExpireWithoutSettling | VersionBug::ExpireAfterEdit => {
             load.rules = 1_000_000;
         }

@@ -7,6 +7,7 @@ mod listing;
 mod memory;
 mod omitted_parts;
 mod races;
+mod reservations;
 mod restore;
 mod shared_gets;
 mod tags;

@@ -14,16 +14,16 @@ use crate::item_store::Attempt;
 use crate::objects::versions::rows::row_address;
 
 /// The content of a version, or `None` for a marker.
-type Content = Option<Bytes>;
+pub(super) type Content = Option<Bytes>;
 
 impl Fixture {
-    fn versioned() -> Self {
+    pub(super) fn versioned() -> Self {
         let fixture = Self::new();
         fixture.enable();
         fixture
     }
 
-    fn enable(&self) {
+    pub(super) fn enable(&self) {
         poll_once(self.objects.enable_versioning(&self.bucket)).unwrap();
     }
 
@@ -33,18 +33,18 @@ impl Fixture {
         Self { objects: ObjectStore::new(memory.clone()), memory, bucket: self.bucket.clone() }
     }
 
-    fn add(&self, size: usize, seed: usize) -> VersionId {
+    pub(super) fn add(&self, size: usize, seed: usize) -> VersionId {
         poll_once(self.put_if(ObjectCondition::None, size, seed)).unwrap().version.unwrap()
     }
 
-    async fn add_marker(&self) -> VersionId {
+    pub(super) async fn add_marker(&self) -> VersionId {
         match self.objects.delete(&self.bucket, &object_name("a"), ALWAYS).await.unwrap() {
             Deletion::Marker(id) => id,
             other => panic!("the delete has added no marker: {other:?}"),
         }
     }
 
-    async fn destroy(&self, id: VersionId) -> TestResult<Deletion> {
+    pub(super) async fn destroy(&self, id: VersionId) -> TestResult<Deletion> {
         self.objects.delete_version((&self.bucket, &object_name("a")), id, ALWAYS).await
     }
 
@@ -58,12 +58,12 @@ impl Fixture {
     }
 
     /// Returns the IDs of all versions in the bucket, from the newest to the oldest.
-    fn ids(&self) -> Vec<VersionId> {
+    pub(super) fn ids(&self) -> Vec<VersionId> {
         poll_once(self.page(usize::MAX)).versions.iter().map(|version| version.id).collect()
     }
 
     /// Lists the versions of the object `a`, and reads each by its ID.
-    fn contents(&self) -> Vec<(VersionId, Content)> {
+    pub(super) fn contents(&self) -> Vec<(VersionId, Content)> {
         let content = |id| match poll_once(self.open_id(id)) {
             Err(ObjectError::DeleteMarker { .. }) => None,
             opened => Some(read(opened.unwrap(), 0..u64::MAX).unwrap().into()),
@@ -72,7 +72,7 @@ impl Fixture {
     }
 
     /// Deletes every version by its ID, and checks that nothing remains after object GC.
-    fn purge(&self) {
+    pub(super) fn purge(&self) {
         for id in self.ids() {
             assert_ne!(poll_once(self.destroy(id)).unwrap(), Deletion::Absent);
         }

@@ -51,7 +51,7 @@ enum StoredId {
     Unversioned,
     /// The ID is the revision of the item, which its writer could not know.
     Revision,
-    /// The head was written again after the commit of this version.
+    /// The version has a reserved or restored ID, or the head was written again after its commit.
     Fixed(VersionId),
 }
 
@@ -161,12 +161,25 @@ impl Head {
 
     /// Returns the write that makes `manifest`, or else a marker, the current version. The head must be settled.
     pub(in crate::objects) fn add(self, manifest: Option<&Manifest>, preserved_time: Option<Hlc>) -> Change {
+        self.add_as(StoredId::Revision, manifest, preserved_time)
+    }
+
+    /// Returns the write that stores `manifest` under a reserved ID. The head must be settled.
+    pub(in crate::objects) fn add_reserved(mut self, id: VersionId, manifest: Option<&Manifest>) -> Change {
+        if self.current_id() < Some(id) {
+            return self.add_as(StoredId::Fixed(id), manifest, None);
+        }
+        // With the time of its reservation, the version is not younger than those that follow it.
+        self.set(ObjectVersion { id, write_time: Hlc::from_bits(id.revision().as_u64()), manifest: manifest.cloned() });
+        self.rewrite()
+    }
+
+    fn add_as(self, id: StoredId, manifest: Option<&Manifest>, preserved_time: Option<Hlc>) -> Change {
         let mut pending = self.current.map(PendingChange::Write);
         if has_bug(VersionBug::MarkerDropsVersion) && manifest.is_none() {
             pending = None;
         }
-        let head =
-            StoredHead { id: StoredId::Revision, current: StoredCurrent::of(manifest), pending, edits: self.edits };
+        let head = StoredHead { id, current: StoredCurrent::of(manifest), pending, edits: self.edits };
         put(record::encode(&head), preserved_time)
     }
 

@@ -35,6 +35,10 @@ pub enum VersionBug {
     CollectWithoutFence,
     /// The bump of a head gives its current version a new ID.
     BumpChangesId,
+    /// A slow put succeeds although another attempt has stored the version under another ID than the announced one.
+    AcceptOtherVersionId,
+    /// A slow put stores its version below a newer one, although one of the two writes has a condition.
+    ReservedIdIgnoresConditions,
     /// The upload record of a deleted multipart version stays, so the completion can be repeated.
     KeepUploadOfDeleted,
     /// The upload record of a multipart version stays when that version moves to a row.

@@ -6,7 +6,8 @@
 //! version, which overrides its own row.
 //!
 //! The ID of a version is the revision with which its commit wrote the head. IDs therefore grow without a clock, and a
-//! recognized retry gets the same one. These rules uphold I46 (versions are kept):
+//! recognized retry gets the same one. A slow put [reserves](reservation) an earlier revision as its ID. These rules
+//! uphold I46 (versions are kept):
 //!
 //! | Rule | Statement |
 //! |---|---|
@@ -33,6 +34,7 @@ pub(super) mod expiry;
 pub(super) mod head;
 pub(super) mod injected_bug;
 pub(super) mod listing;
+pub(super) mod reservation;
 pub(super) mod rows;
 pub(crate) mod turns;
 
