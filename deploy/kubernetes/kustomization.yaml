@@ -5,6 +5,7 @@ namespace: quorate
 resources:
   - namespace.yaml
   - services.yaml
+  - network-policy.yaml
   - statefulset.yaml
   - disruption-budget.yaml
   - backup-cronjob.yaml

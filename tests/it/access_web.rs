@@ -172,6 +172,25 @@ fn each_batch_element_is_checked() {
 }
 
 #[test]
+fn metrics_grant_shows_all_names_and_no_data_and_a_full_quota_shows_without_it() {
+    let cluster = TestCluster::start(ONE_NODE);
+    cluster.http(0).put("/v1/kv/layoffs/ann", None, b"x").expect(200);
+    cluster.as_admin("quota set table:layoffs 1KiB").expect_code(0);
+    access(&cluster, "grant prometheus read metrics");
+    let monitor = http_client(&cluster, "prometheus");
+    let page = |http: &HttpClient| http.get("/metrics").expect(200).text();
+    poll("the metrics name the quota", || page(&monitor))
+        .until(|page| page.contains("quorate_quota_usage{quota=\"table:layoffs\"}"));
+    monitor.get("/v1/kv/layoffs/ann").expect(403);
+
+    let anonymous = page(&cluster.http(0).with_token(None));
+    assert!(!anonymous.contains("layoffs"), "{anonymous}");
+    for series in ["quorate_quota_limit{quota=\"(other)\"} 1024\n", "quorate_quota_usage{quota=\"(other)\"} "] {
+        assert!(anonymous.contains(series), "no {series} in\n{anonymous}");
+    }
+}
+
+#[test]
 #[ignore = "system"]
 fn token_works_over_tls_without_a_client_certificate() {
     let cluster = start_cluster();

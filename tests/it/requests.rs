@@ -30,6 +30,7 @@ fn launch(cluster: &mut TestCluster) -> Vec<DynamoDbClient> {
     cluster.enable_dynamodb();
     cluster.launch();
     let clients = cluster.dynamodb_clients("shop", "admin dynamodb:*");
+    access(cluster, "grant app read metrics");
     clients[0].create_table("orders");
     clients
 }

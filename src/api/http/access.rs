@@ -11,7 +11,6 @@ use axum::body::Body;
 use axum::http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_RANGE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
-use bytes::Bytes;
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::body::BufferedBody;
 use quorate_frontend::request_record::ResourceAccess;
@@ -35,8 +34,9 @@ const CHALLENGE_INVALID_TOKEN: &str = "Bearer realm=\"quorate\", error=\"invalid
 #[derive(Debug)]
 pub(crate) enum ListenerKind {
     /// `http.listen`, which serves the monitoring routes without credentials. It is not encrypted, so it accepts tokens
-    /// only over loopback. A request without a token has the `default_principal`, if there is one.
-    Plain { default_principal: Option<Role> },
+    /// only over loopback. A request without a token has the `default_principal`, if there is one. If the listener
+    /// `is_exposed`, its metrics name all tables and buckets.
+    Plain { default_principal: Option<Role>, is_exposed: bool },
     /// A TLS listener or Unix socket from `[http.data]`.
     Data,
 }
@@ -192,27 +192,8 @@ pub(crate) fn reauthorize(state: &AppState, parts: &Parts) -> Result<(), ApiErro
     grant.as_ref().map_or(Ok(()), |(table, level)| check_table(state, client, table, *level))
 }
 
-/// Returns the metrics page. Omits the series of the tables and buckets that the request's principal cannot read.
-pub(crate) fn visible_metrics(state: &AppState, parts: &Parts) -> Bytes {
-    let page = state.monitor.metrics();
-    let Some(Authorization { client: ClientIdentity::Principal(principal), .. }) = parts.extensions.get() else {
-        return page;
-    };
-    let is_visible = |line: &&str| {
-        let label = |start: &str| Some(line.split_once(start)?.1.split_once('"')?.0).filter(|name| *name != "(other)");
-        let is_dynamodb = label("api=\"") == Some("dynamodb");
-        let table = label("table=\"")
-            .map(|name| if is_dynamodb { Resource::DynamoDb(name) } else { Resource::Table(name.as_bytes()) });
-        let resource = table.or_else(|| label("bucket=\"").map(Resource::Bucket));
-        let quota = label("quota=\"").and_then(|subject| subject.parse::<QuotaSubject>().ok());
-        resource.is_none_or(|resource| state.backend.may_read(principal, resource))
-            && quota.is_none_or(|subject| may_see_quota(state, principal, &subject))
-    };
-    String::from_utf8_lossy(&page).split_inclusive('\n').filter(is_visible).collect::<String>().into()
-}
-
 /// Returns the principal of a request. An invalid token fails even if the connection has a certificate.
-fn authenticate(state: &AppState, parts: &Parts) -> Result<Role, ApiError> {
+pub(crate) fn authenticate(state: &AppState, parts: &Parts) -> Result<Role, ApiError> {
     resolve_principal(state, parts, bearer_token(&parts.headers)?)
 }
 
@@ -220,7 +201,7 @@ fn authenticate(state: &AppState, parts: &Parts) -> Result<Role, ApiError> {
 pub(crate) fn resolve_principal(state: &AppState, parts: &Parts, token: Option<&str>) -> Result<Role, ApiError> {
     let peer: &HttpPeer = parts.extensions.get().ok_or_else(missing_identity)?;
     let principal = match (&state.kind, peer.identity(), token) {
-        (ListenerKind::Plain { default_principal: Some(principal) }, _, None) => principal.clone(),
+        (ListenerKind::Plain { default_principal: Some(principal), .. }, _, None) => principal.clone(),
         (ListenerKind::Plain { .. }, ClientIdentity::Address(address), _) if !address.is_loopback() => {
             let text = "this listener is not encrypted and serves data only over loopback; use https:// with the \
                 address in http.data.listen, and replace any token that was sent here";

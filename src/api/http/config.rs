@@ -39,6 +39,8 @@ pub fn tls_config(credentials: &Credentials) -> Result<Arc<rustls::ServerConfig>
 pub struct ListenerConfig {
     /// The TCP address that serves health, status and metrics. It also serves data to clients on loopback.
     pub listen: SocketAddr,
+    /// Whether the metrics on [`Self::listen`] name all tables and buckets, even without credentials.
+    pub expose: bool,
     /// The names accepted in the `Host` header in addition to the loopback names, in lower case and without a port.
     pub hosts: Vec<String>,
     /// The principal of the requests on [`Self::listen`] that have no bearer token. Only `quorate dev` has one.
@@ -59,6 +61,7 @@ impl ListenerConfig {
     pub fn from_config(http: &HttpConfig, request_timeout: Duration, tls: &TlsSource) -> Self {
         Self {
             listen: http.listen,
+            expose: http.expose,
             hosts: http.hosts.clone(),
             default_principal: None,
             tls: http.data.listen.map(|listen| (listen, tls.clone())),
@@ -92,7 +95,7 @@ impl ListenerConfig {
             };
             Service { socket, router: Arc::new(state), header_memory: header_memory.clone() }
         };
-        let plain = ListenerKind::Plain { default_principal: self.default_principal.clone() };
+        let plain = ListenerKind::Plain { default_principal: self.default_principal.clone(), is_exposed: self.expose };
         let mut services = vec![service(BoundSocket::tcp(self.listen, None, "[http] listen")?, "http", plain)];
         if let Some((listen, tls)) = &self.tls {
             let socket = BoundSocket::tcp(*listen, Some(tls.clone()), "[http.data] listen")?;

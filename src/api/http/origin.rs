@@ -40,7 +40,7 @@ pub(crate) struct OriginCheck {
 impl OriginCheck {
     /// Creates a check that accepts `hosts`, `localhost` and IP addresses in the `Host` header.
     pub(crate) fn new(hosts: &[String], scheme: &'static str, kind: &ListenerKind) -> Self {
-        let is_open = matches!(kind, ListenerKind::Plain { default_principal: Some(_) });
+        let is_open = matches!(kind, ListenerKind::Plain { default_principal: Some(_), .. });
         Self { hosts: [&["localhost".to_owned()], hosts].concat(), scheme, is_open }
     }
 

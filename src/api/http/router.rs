@@ -16,7 +16,7 @@ use quorate_protocol::wire::{ClientInterface, Failure, RequestId};
 use crate::error::{ApiError, ErrorCode};
 use crate::parameters::check_unsupported_headers;
 use crate::routes::status::StatusJson;
-use crate::routes::{Route, batch, kv, range, record, row, scan, set, tables, watch};
+use crate::routes::{Route, batch, kv, metrics, range, record, row, scan, set, tables, watch};
 use crate::state::AppState;
 use crate::{access, console, openapi, response, target};
 
@@ -154,7 +154,7 @@ async fn dispatch(
             Ok(()) => Ok(response::text(PLAIN_TEXT, "ready\n")),
             Err(reason) => Err(ApiError::new(ErrorCode::NotReady, format!("this node is not ready: {reason}"))),
         },
-        Route::Metrics => Ok(response::text(PROMETHEUS_TEXT, access::visible_metrics(state, &parts))),
+        Route::Metrics => Ok(response::text(PROMETHEUS_TEXT, metrics::page(state, &parts))),
     }
 }
 

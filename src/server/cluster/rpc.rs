@@ -219,6 +219,9 @@ impl ControlHandler {
         if frame.kind() != Some(Kind::Rejoin) {
             shared.quarantine.check(peer.node()).map_err(|text| Failure::new(FailureCode::Unreadable, text))?;
         }
+        if peer.node().is_none() && frame.kind().is_some_and(is_answered_with_metadata) {
+            require_policy_level(shared, peer)?;
+        }
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
             Some(Kind::Status) => Ok(Some((Kind::StatusReply, shared.status_for(Some(role)).encode()))),
@@ -551,6 +554,29 @@ fn lost_items_reply(shared: &NodeShared, after: &[u8]) -> Result<(Kind, Bytes), 
     keys.sort_unstable();
     keys.truncate(LOST_ITEMS_PAGE_MAX);
     Ok((Kind::LostItemsReply, encode_control(&keys)))
+}
+
+const fn is_answered_with_metadata(kind: Kind) -> bool {
+    matches!(
+        kind,
+        Kind::Metadata
+            | Kind::Change
+            | Kind::ChangeAccess
+            | Kind::ChangeQuotas
+            | Kind::ChangeSettings
+            | Kind::EnableFormats
+    )
+}
+
+/// Fails if an administrator's command cannot decode the access policy. Hiding a grant would misreport who has access.
+fn require_policy_level(shared: &NodeShared, admin: &Peer) -> Result<(), Failure> {
+    let level = shared.access.policy().format_level();
+    if admin.hello().supported_level() >= level {
+        return Ok(());
+    }
+    let message =
+        format!("the access policy has a grant of format level {level}; nothing was changed; upgrade this command");
+    Err(Failure::new(FailureCode::Unsupported, message))
 }
 
 fn metadata_reply(shared: &NodeShared) -> Result<(Kind, Bytes), Failure> {

@@ -36,6 +36,14 @@ impl ControlPlane {
     /// Persists and applies an administrator's change, and sends it to all members.
     pub(super) async fn change_access(&mut self, change: AccessPolicy) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
+        let level = change.format_level();
+        if level > metadata.formats().enabled() {
+            let message = format!(
+                "the grant on metrics needs format level {level}; nothing was changed; upgrade all nodes, and run \
+                 `quorate cluster enable-formats`"
+            );
+            return Err(Failure::new(FailureCode::Unsupported, message));
+        }
         if !change.quotas().is_empty() {
             let validated = metadata.access().quotas().validate(change.quotas());
             validated.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;

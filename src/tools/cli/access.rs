@@ -43,7 +43,8 @@ pub(crate) enum AccessCommand {
         /// Level: read, write (includes read) or admin (also table settings, drop and restore, and creating,
         /// changing and deleting DynamoDB tables).
         level: AccessLevel,
-        /// Resources, as table:NAME, bucket:NAME or dynamodb:NAME. A trailing * matches any suffix.
+        /// Resources, as table:NAME, bucket:NAME or dynamodb:NAME. A trailing * matches any suffix. The resource
+        /// `metrics` shows all names in the metrics, and no data.
         #[arg(value_name = "RESOURCE", required = true)]
         patterns: Vec<ResourcePattern>,
         #[command(flatten)]

@@ -18,7 +18,7 @@ use crate::error::ApiError;
 /// Returns whether the request has an administrator certificate, or is the default principal of `quorate dev`.
 pub(super) fn is_operator(request: &DataRequest) -> bool {
     match &request.state.kind {
-        ListenerKind::Plain { default_principal } => default_principal.as_ref() == Some(&request.principal),
+        ListenerKind::Plain { default_principal, .. } => default_principal.as_ref() == Some(&request.principal),
         ListenerKind::Data => matches!(request.principal, Role::Admin(_)),
     }
 }
@@ -36,7 +36,8 @@ pub(super) fn grants(request: &DataRequest) -> Result<Page, ApiError> {
     let columns = ["PRINCIPAL", "RESOURCE", "LEVEL"].map(|header| TableColumn::text(header, 0));
     let mut elements = Element::paged_table(&columns, rows, &request.query, &Link::to("grants"))?;
     elements.push(Element::Command("quorate access grant NAME read table:TABLE".to_owned()));
-    elements.push(Element::note("A resource is table:NAME, bucket:NAME or dynamodb:NAME, and may end in *."));
+    elements
+        .push(Element::note("A resource is table:NAME, bucket:NAME, dynamodb:NAME or metrics. A name may end in *."));
     let subtitle = if is_operator(request) {
         "of all principals"
     } else {

@@ -3,6 +3,7 @@
 pub(crate) mod batch;
 pub(crate) mod bulk;
 pub(crate) mod kv;
+pub(crate) mod metrics;
 pub(crate) mod range;
 pub(crate) mod record;
 pub(crate) mod register;

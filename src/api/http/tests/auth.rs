@@ -104,6 +104,23 @@ fn loopback_data_needs_a_token() {
     server.send(&get("/metrics")).assert_status(200);
 }
 
+#[test]
+fn metrics_name_buckets_only_for_a_grant_or_on_an_open_listener() {
+    let names = |config: &ListenerConfig, token: Option<&str>| {
+        let request = token
+            .iter()
+            .fold(get("/metrics"), |request, token| request.header("Authorization", format!("Bearer {token}")));
+        let page = TestServer::with(config).send(&request).assert_status(200).text();
+        ["photos", "payroll"].map(|name| page.contains(name))
+    };
+    let closed = ListenerConfig { default_principal: None, ..open_config() };
+    assert_eq!(names(&closed, None), [false, false]);
+    assert_eq!(names(&closed, Some("nonsense")), [false, false]);
+    assert_eq!(names(&closed, Some(TOKEN)), [true, false]);
+    assert_eq!(names(&ListenerConfig { expose: true, ..closed }, None), [true, true]);
+    assert_eq!(names(&open_config(), None), [true, true]);
+}
+
 #[tokio::test]
 async fn plain_listener_refuses_tokens_from_other_machines() {
     let router = bind(&ListenerConfig { default_principal: None, ..open_config() }).unwrap().remove(0).router;

@@ -109,6 +109,7 @@ fn bind(config: &ListenerConfig) -> Result<Vec<Service>, BindError> {
 fn open_config() -> ListenerConfig {
     ListenerConfig {
         listen: ANY_PORT,
+        expose: false,
         hosts: Vec::new(),
         default_principal: Role::client("app").ok(),
         tls: None,

@@ -6,10 +6,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::formats::GatedFix;
 use crate::types::{DYNAMODB_TOTAL_TABLE, TableClass, TableGrant, TableName, TableOwner};
 
 /// The principal that stands for all principals, and the suffix that makes a pattern match by prefix.
 pub(super) const WILDCARD: &str = "*";
+/// The pattern of [`Resource::Metrics`].
+const METRICS: &str = "metrics";
 /// Maximum length in bytes of a name in a grant. It is the limit for table names and for names in certificates.
 const NAME_BYTES_MAX: usize = 64;
 /// Minimum length in bytes of the name of a DynamoDB table, as at AWS. A prefix may be shorter.
@@ -26,7 +29,7 @@ pub enum GrantSyntaxError {
     /// The pattern has an unknown type or an invalid name.
     #[error(
         "invalid resource; use table:NAME or bucket:NAME, where NAME has 1 to {NAME_BYTES_MAX} characters from \
-         a-z 0-9 . - (in tables also _ and a valid ~STRIPES) and may end in *, or dynamodb:NAME"
+         a-z 0-9 . - (in tables also _ and a valid ~STRIPES) and may end in *, or dynamodb:NAME, or metrics"
     )]
     Resource,
     /// The pattern has an invalid name of a DynamoDB table.
@@ -145,9 +148,11 @@ pub(super) enum ResourceKind {
     Table,
     Bucket,
     DynamoDb,
+    Metrics,
 }
 
-/// The resources of a grant: `table:NAME`, `bucket:NAME` or `dynamodb:NAME`, where a trailing `*` matches any suffix.
+/// The resources of a grant: `table:NAME`, `bucket:NAME` or `dynamodb:NAME`, where a trailing `*` matches any suffix,
+/// or `metrics`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ResourcePattern {
@@ -165,6 +170,11 @@ impl ResourcePattern {
         Self { kind, name: String::new(), is_prefix: true }
     }
 
+    /// Returns the fix without whose formats a policy cannot have this pattern, if there is one.
+    pub(super) const fn required_fix(&self) -> Option<GatedFix> {
+        if matches!(self.kind, ResourceKind::Metrics) { Some(GatedFix::MetricsGrant) } else { None }
+    }
+
     /// Returns whether some resource matches both patterns.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
@@ -179,6 +189,7 @@ impl fmt::Display for ResourcePattern {
             ResourceKind::Table => "table",
             ResourceKind::Bucket => "bucket",
             ResourceKind::DynamoDb => "dynamodb",
+            ResourceKind::Metrics => return f.write_str(METRICS),
         };
         write!(f, "{kind}:{}{}", self.name, if self.is_prefix { WILDCARD } else { "" })
     }
@@ -196,6 +207,7 @@ impl FromStr for ResourcePattern {
             Some(("bucket", name)) if !name.contains('_') => (ResourceKind::Bucket, name),
             Some(("dynamodb", name)) if is_dynamodb_pattern(name) => (ResourceKind::DynamoDb, name),
             Some(("dynamodb", _)) => return Err(GrantSyntaxError::DynamoDbName),
+            None if text == METRICS => return Ok(Self::all(ResourceKind::Metrics)),
             _ => return Err(GrantSyntaxError::Resource),
         };
         let name = pattern.strip_suffix(WILDCARD).unwrap_or(pattern);
@@ -203,7 +215,7 @@ impl FromStr for ResourcePattern {
             ResourceKind::Table if name == pattern => TableName::new(name.to_owned().into()).is_ok(),
             ResourceKind::Table if name.contains('~') => TableName::is_start_of_ordered_name(name),
             ResourceKind::Table | ResourceKind::Bucket => pattern == WILDCARD || is_name(name),
-            ResourceKind::DynamoDb => true,
+            ResourceKind::DynamoDb | ResourceKind::Metrics => true,
         };
         if !is_valid {
             return Err(GrantSyntaxError::Resource);
@@ -238,6 +250,8 @@ pub enum Resource<'a> {
     /// All tables and buckets, as in a scan that names no table. Such a scan also needs [`Self::ALL_DYNAMODB`] once it
     /// reaches an item of the DynamoDB API.
     Everything,
+    /// The metrics of all tables, buckets and quotas, with their names.
+    Metrics,
 }
 
 impl<'a> Resource<'a> {
@@ -294,6 +308,7 @@ impl<'a> Resource<'a> {
                 let name = name.as_bytes().get(..DYNAMODB_NAME_BYTES_MAX).unwrap_or(name.as_bytes()).escape_ascii();
                 (format!("DynamoDB table {name}"), format!("dynamodb:{name}"))
             }
+            Self::Metrics => ("all metrics".to_owned(), METRICS.to_owned()),
             Self::Everything => (
                 "all tables and buckets, which a request without a table name needs".to_owned(),
                 "'table:*' 'bucket:*'".to_owned(),

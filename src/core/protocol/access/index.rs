@@ -57,6 +57,7 @@ impl GrantIndex {
             },
             Resource::Bucket(name) => matches(ResourceKind::Bucket, name.as_bytes()),
             Resource::DynamoDb(name) => matches(ResourceKind::DynamoDb, name.as_bytes()),
+            Resource::Metrics => matches_all(ResourceKind::Metrics),
             Resource::Everything => matches_all(ResourceKind::Table) && matches_all(ResourceKind::Bucket),
         }
     }

@@ -19,6 +19,7 @@ use super::credential::{AccessKey, AccessKeyError, AccessSecret, Credential, Tok
 use super::grant::{AccessLevel, Principal, ResourcePattern};
 use super::quota::Quotas;
 use super::revoked_certificates::{IssueTime, RevokedCertificates};
+use crate::formats::{FormatLevel, GatedFix};
 use crate::types::{Hlc, WallTime};
 use crate::wire::{WireError, decode_control, encode_control};
 
@@ -146,6 +147,13 @@ impl AccessPolicy {
     /// Iterates over the grants in effect, ordered by principal and pattern.
     pub fn grants(&self) -> impl Iterator<Item = (&Principal, &ResourcePattern, AccessLevel)> {
         self.grant_entries().filter_map(|(principal, pattern, level)| Some((principal, pattern, level?)))
+    }
+
+    /// Returns the lowest format level at which this policy can be decoded. Revoked grants count too.
+    #[must_use]
+    pub fn format_level(&self) -> FormatLevel {
+        let fixes = self.grants.keys().filter_map(|(_, pattern)| pattern.required_fix());
+        fixes.map(GatedFix::level).max().unwrap_or(FormatLevel::OLDEST)
     }
 
     /// Returns the level of the grant with exactly this principal and pattern.

@@ -42,6 +42,26 @@ fn highest_matching_grant_applies() {
 }
 
 #[test]
+fn metrics_grant_covers_no_data_and_no_other_grant_covers_metrics() {
+    let data = [Resource::Table(b"metrics"), Resource::bucket(""), Resource::ALL_DYNAMODB, Resource::Everything];
+    let monitor = index(&[("metrics", Admin)]);
+    assert_eq!(data.map(|resource| highest(&monitor, resource)), [None; 4]);
+    assert!(monitor.allowed("shop", Resource::Metrics, Read));
+    assert_eq!(highest(&GrantIndex::new(&AccessPolicy::full_access(&shop())), Resource::Metrics), None);
+}
+
+#[test]
+fn metrics_grant_needs_level_5_even_after_its_revocation() {
+    assert_eq!(AccessPolicy::full_access(&shop()).format_level().number(), 4);
+    for level in [Some(Read), None] {
+        let policy = change(&AccessPolicy::default(), "metrics", level, 1);
+        assert_eq!(policy.format_level().number(), 5);
+        assert!(policy.to_record().starts_with(b"\x01\x04shop\x07metrics"));
+        assert_eq!(AccessPolicy::from_record(&policy.to_record()).unwrap(), policy);
+    }
+}
+
+#[test]
 fn table_patterns_never_match_internal_tables() {
     let levels = |index| {
         [Resource::Table(b"quorate.object-chunks"), Resource::Table(b"quorate.audit"), Resource::Everything]
@@ -105,7 +125,18 @@ fn patterns_of_ordered_tables_are_valid_names() {
 
 #[test]
 fn invalid_names_are_rejected_as_text_and_on_the_wire() {
-    for text in ["carts", "*", "table:", "table:**", "table:a*b", "table:A", "bucket:a_b", "table:quorate.*", "row:a"] {
+    for text in [
+        "carts",
+        "*",
+        "table:",
+        "table:**",
+        "table:a*b",
+        "table:A",
+        "bucket:a_b",
+        "table:quorate.*",
+        "row:a",
+        "metrics:*",
+    ] {
         assert!(text.parse::<ResourcePattern>().is_err(), "{text}");
         assert!(decode_control::<ResourcePattern>(&encode_control(&text), "pattern").is_err(), "{text}");
     }
