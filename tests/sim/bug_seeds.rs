@@ -197,7 +197,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::KeepDeletedCell, &[Checker::Rows], 0, 60),
     (SimBug::NewCellOnRetry, &[Checker::Rows], 2, 60),
     (SimBug::IgnoreExistingCells, &[Checker::Rows], 0, 60),
-    (SimBug::ReplaceConcurrentCell, &[Checker::Rows], 0, 60),
+    (SimBug::ReplaceConcurrentCell, &[Checker::Rows], 1, 60),
     (SimBug::UpdateAnyRevision, &[Checker::Updates], 0, 60),
     (SimBug::LockAnyRevision, &[Checker::Locks], 0, 60),
     // I46 (versions are kept).
