@@ -4,18 +4,18 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::OnceLock;
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{join, select};
+use futures_util::future::select;
 use quorate_model::item_store::{Attempt, ItemStore as _};
 use quorate_model::objects::{
     Announcement, Deletion, EarlyResponse, Invocation, ObjectCondition, ObjectError, ObjectInfo, ObjectStore,
     PartSelection, VersionId,
 };
 use quorate_protocol::purge::PurgeEpoch;
-use tokio::sync::oneshot;
 
 use super::Shared;
 use super::objects::{BucketAccess, Failure, SimBucket, body, encode_tags, labels};
@@ -281,25 +281,28 @@ impl Write {
     ) -> Result<Option<VersionId>, Failure> {
         let is_versioned = access.bucket.is_versioned.get();
         let source = Box::pin(access.store.sleep(time).map(|()| body(content.etag)).flatten_stream());
-        let (sender, receiver) = oneshot::channel::<Announcement>();
-        let begin = |announcement| sender.send(announcement).expect("the receiver outlives the put");
+        let announced = OnceLock::<Announcement>::new();
+        let begin = |announcement| announced.set(announcement).expect("a put announces once");
         let early = EarlyResponse { is_slow: access.store.sleep(SLOW_COPY), begin };
         let etag = || Ok(content.etag.to_string());
-        let put = objects.put_announcing(access.path(self.object), condition, labels(content), source, etag, early);
-        // The checker must know a reserved ID even if the process crashes before the put ends.
-        let record = receiver.map(|announcement| {
-            let announcement = announcement.ok()?;
-            match announcement.version {
-                _ if announcement.is_stored => {}
-                Some(id) => drop(access.history(self.object, |history| history.reserved.insert(id, content.etag))),
-                None if is_versioned => access.report("a slow copy has announced no version ID"),
-                None => {}
+        let path = access.path(self.object);
+        let mut put = pin!(objects.put_announcing(path, condition, labels(content), source, etag, early));
+        let stored = poll_fn(|cx| {
+            let poll = put.as_mut().poll(cx);
+            // The checker must know a reserved ID even if the process crashes before the put ends.
+            match announced.get() {
+                Some(&Announcement { version: Some(id), is_stored: false }) => {
+                    access.history(self.object, |history| history.reserved.insert(id, content.etag));
+                }
+                Some(Announcement { version: None, is_stored: false }) if is_versioned => {
+                    access.report("a slow copy has announced no version ID");
+                }
+                _ => {}
             }
-            Some(announcement)
+            poll
         });
-        let (stored, announcement) = join(put, record).await;
-        let stored = stored?;
-        Ok(announcement.map_or(stored.version, |announcement| announcement.version))
+        let stored = stored.await?;
+        Ok(announced.get().map_or(stored.version, |announcement| announcement.version))
     }
 
     /// Runs one attempt, and returns the action with its result.

@@ -54,7 +54,7 @@ pub struct EarlyResponse<T, F> {
     pub begin: F,
 }
 
-/// The state that a put shares with the reservation that runs beside it.
+/// The state that a put shares with its concurrent reservation.
 #[derive(Debug, Default)]
 pub(in crate::objects) struct Reservation {
     has_started: AtomicBool,
