@@ -191,6 +191,16 @@ fn metrics_grant_shows_all_names_and_no_data_and_a_full_quota_shows_without_it()
 }
 
 #[test]
+fn metrics_grant_is_refused_below_its_format_level() {
+    let mut cluster = TestCluster::prepare(ONE_NODE);
+    cluster.nodes[0].set_env("TEST_QUORATE_OLDEST_LEVEL", "1");
+    cluster.launch();
+    let refusal = cluster.as_admin("access grant prometheus read metrics").expect_code(1);
+    refusal.expect_stderr(&["needs format level 5", "enable-formats"]);
+    assert!(!access(&cluster, "list").text().contains("metrics"));
+}
+
+#[test]
 #[ignore = "system"]
 fn token_works_over_tls_without_a_client_certificate() {
     let cluster = start_cluster();
