@@ -5,8 +5,8 @@
 //!
 //! # Limitations
 //!
-//! Ordinary tables do lose writes in these faults, so only runs without their clients have them. The same goes for runs
-//! in which partitions move, a node is cloned or the cluster is upgraded.
+//! Ordinary tables do lose writes together with a majority, so only runs without their clients have that fault. A run in
+//! which partitions move, a node is cloned or the cluster is upgraded has neither fault.
 
 use quorate_shard::VoteState;
 
@@ -22,11 +22,13 @@ use crate::{nemesis, process};
 
 /// The share of the suitable seeds that get one of the faults, in parts per million.
 const SHARE: u32 = 300_000;
+/// The same for the seeds with ordinary tables. It is small, because a short rollback replaces their other faults.
+const ORDINARY_SHARE: u32 = 30_000;
 /// The longest isolation before a short rollback. The failure detectors must agree again soon after the restart.
 const ISOLATION_NS_MAX: u64 = 300 * MS;
 
-/// Returns whether the checkers of a run can tell a correct outcome of these faults from a wrong one.
-fn is_suitable(options: &SimOptions) -> bool {
+/// Returns whether the checkers of a run can tell a correct outcome of `fault` from a wrong one.
+fn is_suitable(options: &SimOptions, fault: Fault) -> bool {
     let load = &options.load;
     let has_only_registers = load.operations == 0
         && load.object_clients == 0
@@ -34,14 +36,21 @@ fn is_suitable(options: &SimOptions) -> bool {
         && load.models.models.is_empty()
         && load.dynamodb.duration_ms == 0;
     let has_clones = options.nemesis.kinds.contains(&Fault::CloneNode);
-    has_only_registers && options.n >= 3 && !options.has_rebalancing() && !options.has_upgrade() && !has_clones
+    let has_copies = has_only_registers || fault == Fault::ShortRollback && options.has_majorities();
+    has_copies && options.n >= 3 && !options.has_rebalancing() && !options.has_upgrade() && !has_clones
 }
 
 /// Adds the faults to some seeds.
 pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     let mut rng = SimRng::new(options.seed, "lost votes");
-    if overrides.faults.is_none() && options.bug.is_none() && is_suitable(options) && rng.chance(SHARE) {
-        options.nemesis.kinds.push(rng.pick(&[Fault::LoseMajority, Fault::ShortRollback]));
+    if overrides.faults.is_none() && options.bug.is_none() {
+        if is_suitable(options, Fault::LoseMajority) {
+            if rng.chance(SHARE) {
+                options.nemesis.kinds.push(rng.pick(&[Fault::LoseMajority, Fault::ShortRollback]));
+            }
+        } else if is_suitable(options, Fault::ShortRollback) && rng.chance(ORDINARY_SHARE) {
+            options.nemesis.kinds.push(Fault::ShortRollback);
+        }
     }
     // A short rollback is repaired only from the owners that are reachable.
     if options.nemesis.kinds.contains(&Fault::ShortRollback) {
@@ -55,7 +64,7 @@ pub(crate) fn start_majority_loss(sim: &mut SimCluster, duration_ns: u64) {
     if sim.stats.majority_losses > 0 {
         return;
     }
-    let Some(victims) = isolate_majority(sim, duration_ns) else { return };
+    let Some(victims) = isolate_majority(sim, Fault::LoseMajority, duration_ns) else { return };
     sim.stats.majority_losses += 1;
     for victim in &victims {
         let node = &mut sim.nodes[usize::from(*victim)];
@@ -68,7 +77,7 @@ pub(crate) fn start_majority_loss(sim: &mut SimCluster, duration_ns: u64) {
 /// Starts the short rollback of one owner of a random item.
 pub(crate) fn start_short_rollback(sim: &mut SimCluster, duration_ns: u64) {
     let duration_ns = duration_ns.min(ISOLATION_NS_MAX);
-    let Some(voters) = isolate_majority(sim, duration_ns) else { return };
+    let Some(voters) = isolate_majority(sim, Fault::ShortRollback, duration_ns) else { return };
     let victim = sim.nemesis_rng.pick(&voters);
     sim.nodes[usize::from(victim)].degraded_at = Some(sim.now + duration_ns);
     sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::ShortRollback(victim)));
@@ -76,9 +85,9 @@ pub(crate) fn start_short_rollback(sim: &mut SimCluster, duration_ns: u64) {
 
 /// Cuts off a majority of the owners of a random item from all other nodes, and returns them. Returns `None` if the run
 /// is unsuitable or has another loss of data.
-fn isolate_majority(sim: &mut SimCluster, duration_ns: u64) -> Option<Vec<u16>> {
+fn isolate_majority(sim: &mut SimCluster, fault: Fault, duration_ns: u64) -> Option<Vec<u16>> {
     let has_loss = sim.nodes.iter().any(SimNode::is_degraded) || crate::bad_blocks::has_damage(sim);
-    if !is_suitable(&sim.options) || sim.oracle.items.is_empty() || has_loss {
+    if !is_suitable(&sim.options, fault) || sim.oracle.items.is_empty() || has_loss {
         return None;
     }
     let mut voters = sim.oracle.items[sim.nemesis_rng.index(sim.oracle.items.len())].owners.clone();

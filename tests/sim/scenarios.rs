@@ -629,6 +629,14 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.load.registers.active_items, options.load.think_us_max) = (6, 300_000);
         }
         InjectedBug::VoteAfterUncleanStart => with_registers(options, &[Fault::ShortRollback]),
+        InjectedBug::CountUncheckedCopy => {
+            options.disable_faults();
+            (options.nodes, options.initial_nodes, options.shards, options.partitions) = (3, 3, vec![1; 3], 8);
+            with_faults(options, &[Fault::ShortRollback], Durability::Sync);
+            options.nemesis.interval_ms = 200;
+            options.load.sloppy = 0;
+            options.load.think_us_max = 100_000;
+        }
         InjectedBug::TrustIncompleteRepair
         | InjectedBug::DiscardWithoutSources
         | InjectedBug::DistrustUnreadableDisk

@@ -335,13 +335,13 @@ impl Shard {
     #[must_use]
     pub fn replica_health(&self) -> ReplicaHealth {
         let sets = |id| self.replica_config(id).replica_sets().map(|set| set.owners().to_vec()).collect();
-        let without_vote = self.partitions_in(VoteState::Unchecked).chain(self.partitions_in(VoteState::Lost));
+        let recovering = self.local.unchecked_partitions().chain(self.partitions_in(VoteState::Lost));
         let mut health = ReplicaHealth {
             lost_items: self.lost_items().count() as u64,
             lost_partitions: self.local.repairs().lost_partitions().collect(),
             corrupt_partitions: self.unreadable_partitions(),
             majority_losses: self.partitions_in(VoteState::MajorityLost).collect(),
-            recovering_partitions: self.unverified_partitions().chain(without_vote).collect(),
+            recovering_partitions: self.unverified_partitions().chain(recovering).collect(),
             moving_sets: self.moves().iter().map(|status| (status.partition, sets(status.partition))).collect(),
             is_stopping: false,
         };

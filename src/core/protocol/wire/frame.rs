@@ -82,6 +82,10 @@ flags! {
 
     /// Returns whether this is a `Pong` of a shard whose large requests wait for its links.
     FLAG_BACKLOG = 2048: reports_backlog, with_backlog;
+
+    /// Returns whether this reply to a `Read`, `PreRead`, `RangeDigest` or `Scan` is from an unchecked copy. The flag
+    /// has the bit of one that only a `Hello` can have.
+    FLAG_UNCHECKED_COPY = 128: is_from_unchecked_copy, as_from_unchecked_copy;
 }
 /// The flags that a client must not set.
 const FLAGS_NODES_ONLY: u16 = FLAG_FORWARDED

@@ -50,7 +50,7 @@ use self::exchange::{Exchange, ExchangeOutcome, ExchangeStep, SyncResult};
 use self::schedule::{ExchangeSchedule, RUNNING_MAX};
 use crate::env::{ANNOUNCE_INTERVAL, Correlation, InjectedBug, Now, ShardEnv, Ticket, TicketTable, Window};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, PeerCopy, ShardContext, StoreCause, StoredItem,
+    CheckResult, ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, PeerCopy, ShardContext, StoreCause, StoredItem,
     TreePageResult, VoteState, pairs_of,
 };
 use crate::transfer::is_canceled;
@@ -696,7 +696,7 @@ impl AntiEntropy {
                 // The peer has no votes to return, so make room for the exchanges with peers that do.
                 let is_passed = reply.has_no_registers && cx.vote_check_awaits(running.pair);
                 if is_passed {
-                    cx.pass_vote_check(running.pair);
+                    cx.record_check(running.pair, CheckResult::NoRegisters);
                 }
                 if is_deferred || is_passed {
                     return self.defer_exchange(cx, exchange);
@@ -894,11 +894,10 @@ impl AntiEntropy {
         if is_incomplete || running.incarnation != cx.local().incarnation(pair.partition) {
             outcome = ExchangeOutcome::Failed;
         }
-        if cx.vote_check_awaits(pair) {
-            match outcome {
-                ExchangeOutcome::Completed { .. } => cx.pass_vote_check(pair),
-                ExchangeOutcome::Failed => cx.fail_vote_check(pair, running.peer_lags),
-            }
+        match outcome {
+            ExchangeOutcome::Completed { .. } => cx.record_check(pair, CheckResult::Compared),
+            ExchangeOutcome::Failed if running.is_deferred => {}
+            ExchangeOutcome::Failed => cx.fail_vote_check(pair, running.peer_lags),
         }
         let agrees = !running.is_one_way && matches!(outcome, ExchangeOutcome::Completed { unreadable: 0, .. });
         let jitter = u32::try_from(cx.env_mut().rng.next_u64() & 1_023).unwrap_or(0);

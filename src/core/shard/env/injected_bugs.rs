@@ -215,6 +215,8 @@ pub enum InjectedBug {
     HideDamageFromStopCheck,
     /// Violates I17 (votes are durable): a replica votes after an unclean start without any exchange.
     VoteAfterUncleanStart,
+    /// Violates I4 (unknown is not absent): a copy counts toward R after an unclean start without any exchange.
+    CountUncheckedCopy,
     /// Violates I18 (conditional writes are exactly-once): a proposer ignores the receipts of earlier rounds.
     OmitCallerReceipts,
     /// Violates I18 (conditional writes are exactly-once): a repeat whose condition fails leaves no receipt.

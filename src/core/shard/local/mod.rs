@@ -60,6 +60,7 @@ pub(super) use reads::CompletedRead;
 pub(super) use repair::PeerCopy;
 pub(super) use state::{LocalState, pairs_of, ready_marker, transfer_cursor_mutation};
 pub(super) use tombstone_runs::{RunKind, RunScope, TombstoneRun, WatchedRead};
+pub(crate) use vote_check::CheckResult;
 pub use vote_states::VoteState;
 
 use bytes::Bytes;

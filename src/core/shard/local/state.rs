@@ -153,6 +153,7 @@ impl LocalState {
             disk_level: DiskLevel::default(),
             disk_space: DiskSpace::default(),
         };
+        local.vote_check.partitions.extend(local.votes.partitions(VoteState::Unchecked));
         if env.config.accept_loss {
             local.clear_vote_state(VoteState::Lost);
             local.clear_vote_state(VoteState::MajorityLost);
@@ -307,6 +308,7 @@ impl LocalState {
         self.rotate_actors(partition);
         self.readiness.drop_partition(partition);
         self.votes.remove_partition(partition);
+        self.vote_check.partitions.remove(&partition);
         // An exchange with a removed owner may still complete, and must not count for a copy that no longer exists.
         self.cancel_exchanges(partition);
         self.items.dirty_partitions.remove(&partition);

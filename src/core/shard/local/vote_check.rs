@@ -1,19 +1,23 @@
-//! The exchanges that precede a replica's first vote after an unclean start, for I17 (votes are durable).
+//! The exchanges that follow an unclean start, for I4 (unknown is not absent) and I17 (votes are durable).
 //!
-//! Disk epochs advance only every few seconds, so they do not reveal a shorter rollback. Any vote that such a rollback
-//! removed is also in the record of its coordinator, and an exchange brings it back. Unlike a verification, the check
-//! skips the owners that are down or cannot complete an exchange. Otherwise a cluster that restarts without one of its
-//! nodes would never vote again.
+//! Disk epochs advance only every few seconds, so they do not reveal a shorter rollback. Any write or vote that such a
+//! rollback removed is also on another owner, and an exchange brings it back. Until then, the copy is *unchecked*: the
+//! replica does not vote, and a strict read counts the copy only together with those of all other owners.
+//!
+//! Unlike a verification, the check skips the owners that are down or cannot complete an exchange. Otherwise a cluster
+//! that restarts without one of its nodes would never vote again. Votes also do not wait for an owner that has no
+//! linearizable items, whose other items may take minutes to compare.
 //!
 //! # Limitations
 //!
-//! A vote stays lost if its only other copies are on owners that are skipped or were rolled back too.
+//! A write or vote stays lost while its only other copies are on owners that are skipped or were rolled back too.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::types::{Instant, PartitionId, QuorumSize};
 use quorate_protocol::view::PeerIndex;
+use quorate_protocol::wire::{Header, Kind};
 
 use super::{ShardContext, VoteState};
 use crate::anti_entropy::ExchangePair;
@@ -26,25 +30,72 @@ const SKIP_AFTER: Duration = Duration::from_secs(2);
 /// the only copy of a vote. It may also be unable to read its disk, so the wait must end.
 const SKIP_UNREADY_AFTER: Duration = Duration::from_mins(2);
 
-/// The progress of the partitions that are [`VoteState::Unchecked`].
+/// The result of the check with one peer, from least to most conclusive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum CheckResult {
+    /// The peer has no votes to return, but its ordinary items differ.
+    NoRegisters,
+    /// This node has all items of the peer.
+    Compared,
+    /// The peer is down, or its exchanges keep failing.
+    Skipped,
+}
+
+/// The progress of the unchecked copies.
 #[derive(Debug, Default)]
 pub(super) struct VoteCheck {
-    /// The pairs that need no further exchange.
-    finished: BTreeSet<ExchangePair>,
+    /// The partitions whose copies are unchecked. They include all that are [`VoteState::Unchecked`].
+    pub(super) partitions: BTreeSet<PartitionId>,
+    results: BTreeMap<ExchangePair, CheckResult>,
     /// The time of each pair's first failed exchange, separately for each of the two limits.
     failing_since: BTreeMap<(ExchangePair, Duration), Instant>,
     down_since: BTreeMap<u16, Instant>,
+    /// The peers that have been up since the start.
+    connected: BTreeSet<u16>,
+}
+
+impl VoteCheck {
+    fn is_long_down(&self, now: Instant, peer: u16) -> bool {
+        self.down_since.get(&peer).is_some_and(|since| now.since(*since) >= SKIP_AFTER)
+    }
 }
 
 impl ShardContext<'_> {
-    /// Returns whether this node needs an exchange with the given peer before it votes in the partition.
-    pub(crate) fn vote_check_awaits(&self, pair: ExchangePair) -> bool {
-        self.vote_state(pair.partition) == Some(VoteState::Unchecked) && !self.local.vote_check.finished.contains(&pair)
+    /// Returns whether this node's copy of `partition` is unchecked, and the other owners can form a read quorum. If
+    /// they cannot, a quorum already includes every owner that the check would compare.
+    pub(crate) fn is_unchecked(&self, partition: PartitionId) -> bool {
+        let check = &self.local.vote_check;
+        if !check.partitions.contains(&partition) || self.env.has_bug(InjectedBug::CountUncheckedCopy) {
+            return false;
+        }
+        let may_reply = |peer: &u16| {
+            self.env.peers.is_up(PeerIndex::new(*peer))
+                || !check.connected.contains(peer) && !check.is_long_down(self.now.instant, *peer)
+        };
+        let owners = self.env.owners(partition);
+        let quorum = owners.required(QuorumSize::MAJORITY).min(self.env.view.read_quorum.into());
+        self.env.remaining_owners(partition).filter(may_reply).count() >= quorum
     }
 
-    /// Records that this node has all the linearizable items of the given peer.
-    pub(crate) fn pass_vote_check(&mut self, pair: ExchangePair) {
-        self.local.vote_check.finished.insert(pair);
+    /// Returns the header of a reply with data from this node's copy. `is_unchecked` is the state of that copy when the
+    /// read began.
+    pub(crate) fn copy_header(&self, kind: Kind, correlation: u64, is_unchecked: bool) -> Header {
+        let header = self.env.response_header(kind, correlation);
+        if is_unchecked { header.as_from_unchecked_copy() } else { header }
+    }
+
+    /// Returns whether this node needs an exchange with the given peer before it votes in the partition.
+    pub(crate) fn vote_check_awaits(&self, pair: ExchangePair) -> bool {
+        self.vote_state(pair.partition) == Some(VoteState::Unchecked)
+            && !self.local.vote_check.results.contains_key(&pair)
+    }
+
+    /// Records the result of an exchange, if the copy is unchecked.
+    pub(crate) fn record_check(&mut self, pair: ExchangePair, result: CheckResult) {
+        let check = &mut self.local.vote_check;
+        if check.partitions.contains(&pair.partition) {
+            check.results.insert(pair, result);
+        }
     }
 
     /// Records a failed exchange, and skips the peer if its exchanges keep failing.
@@ -52,35 +103,56 @@ impl ShardContext<'_> {
         let limit = if is_peer_unready { SKIP_UNREADY_AFTER } else { SKIP_AFTER };
         let now = self.now.instant;
         let check = &mut self.local.vote_check;
-        if now.since(*check.failing_since.entry((pair, limit)).or_insert(now)) >= limit {
-            check.finished.insert(pair);
+        if check.partitions.contains(&pair.partition)
+            && now.since(*check.failing_since.entry((pair, limit)).or_insert(now)) >= limit
+        {
+            check.results.insert(pair, CheckResult::Skipped);
         }
     }
 
-    /// Lets this node vote in the partitions whose check is complete. Returns the time at which the next owner that is
-    /// down will be skipped.
+    /// Ends the checks that are complete. Returns the time at which the next owner that is down will be skipped.
     pub(crate) fn poll_vote_check(&mut self) -> Option<Instant> {
         let now = self.now.instant;
-        let unchecked: Vec<PartitionId> = self.local.votes.partitions(VoteState::Unchecked).collect();
-        if unchecked.is_empty() {
-            self.local.vote_check = VoteCheck::default();
+        let check = &mut self.local.vote_check;
+        if check.partitions.is_empty() {
+            *check = VoteCheck::default();
+            return None;
         }
-        self.local.vote_check.down_since.retain(|peer, _| !self.env.peers.is_up(PeerIndex::new(*peer)));
-        for partition in unchecked {
-            let check = &mut self.local.vote_check;
-            let mut is_complete = true;
-            for peer in self.env.remaining_owners(partition) {
-                let is_skipped = !self.env.peers.is_up(PeerIndex::new(peer))
-                    && now.since(*check.down_since.entry(peer).or_insert(now)) >= SKIP_AFTER;
-                is_complete &= is_skipped || check.finished.contains(&ExchangePair { partition, peer });
+        for peer in self.env.view.others() {
+            if self.env.peers.is_up(peer) {
+                check.connected.insert(peer.as_u16());
+                check.down_since.remove(&peer.as_u16());
+            } else {
+                check.down_since.entry(peer.as_u16()).or_insert(now);
             }
-            if self.env.has_bug(InjectedBug::VoteAfterUncleanStart) {
-                is_complete = true;
-            }
-            if is_complete {
-                self.local.set_vote_state(partition, None);
-            }
+        }
+        for partition in check.partitions.clone() {
+            self.advance_check(partition);
         }
         self.local.vote_check.down_since.values().map(|since| since.after(SKIP_AFTER)).filter(|at| *at > now).min()
+    }
+
+    /// Returns the least conclusive result of all other owners, or `None` if one of them has none.
+    fn least_check_result(&self, partition: PartitionId) -> Option<CheckResult> {
+        if self.env.has_bug(InjectedBug::VoteAfterUncleanStart) {
+            return Some(CheckResult::Skipped);
+        }
+        let check = &self.local.vote_check;
+        let result_of = |peer| match check.is_long_down(self.now.instant, peer) {
+            true => Some(CheckResult::Skipped),
+            false => check.results.get(&ExchangePair { partition, peer }).copied(),
+        };
+        self.env.remaining_owners(partition).map(result_of).min().unwrap_or(Some(CheckResult::Skipped))
+    }
+
+    fn advance_check(&mut self, partition: PartitionId) {
+        let Some(least) = self.least_check_result(partition) else { return };
+        let is_voting = self.vote_state(partition).is_none();
+        if least >= CheckResult::Compared {
+            self.local.vote_check.partitions.remove(&partition);
+        } else if is_voting {
+            return;
+        }
+        self.local.set_vote_state(partition, None);
     }
 }

@@ -17,7 +17,8 @@
 //! A disk can also lose its last few seconds without a trace, for example when a volume fails over. That looks like any
 //! other crash, so after an unclean start all partitions are `Unchecked`; see `vote_check`.
 //!
-//! A state affects only linearizable tables. A `Lost` partition is also unverified, which affects all tables.
+//! A state affects only linearizable tables. For all tables, a `Lost` partition is also unverified, and the copy of an
+//! `Unchecked` one is also unchecked.
 
 use std::collections::BTreeMap;
 
@@ -91,6 +92,11 @@ impl LocalState {
         }
     }
 
+    /// Returns the partitions whose copies have not been compared with the other owners since an unclean start.
+    pub(crate) fn unchecked_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.vote_check.partitions.iter().copied()
+    }
+
     /// Lets this node vote again in all partitions that are in `state`.
     pub(crate) fn clear_vote_state(&mut self, state: VoteState) {
         for partition in self.votes.partitions(state).collect::<Vec<_>>() {
@@ -139,8 +145,17 @@ impl LocalState {
             Some(state) => self.votes.states.insert(partition, state),
             None => self.votes.states.remove(&partition),
         };
+        let unchecked = &mut self.vote_check.partitions;
+        match state {
+            Some(VoteState::Unchecked) => drop(unchecked.insert(partition)),
+            // The verification includes the check.
+            Some(VoteState::Lost | VoteState::MajorityLost) => drop(unchecked.remove(&partition)),
+            None => {}
+        }
+        // A restart must not end the check of a copy whose replica already votes.
+        let stored = state.or(unchecked.contains(&partition).then_some(VoteState::Unchecked));
         let key = Bytes::from_static(&[KeyKind::VoteState as u8]);
-        let value = state.map(|state| Bytes::from(vec![state as u8]));
+        let value = stored.map(|state| Bytes::from(vec![state as u8]));
         self.batch.mutations.push(Mutation { partition, key, value });
         // A later power loss must not bring back a loss that was repaired or accepted.
         if before >= Some(VoteState::Lost) {

@@ -89,6 +89,8 @@ pub(crate) struct ReadQuorum {
     fallbacks_expected: bool,
     /// Whether other nodes may count in place of failed owners (see [`Self::with_substitutes`]).
     has_substitutes: bool,
+    /// The replicas whose copies are unchecked (see [`Self::mark_unchecked`]).
+    unchecked: SlotSet,
 }
 
 /// One replica's recorded reply to a read, and whether it counts toward R.
@@ -121,6 +123,7 @@ impl ReadQuorum {
             fetches: Vec::new(),
             fallbacks_expected: false,
             has_substitutes: false,
+            unchecked: SlotSet::default(),
             quorums,
         }
     }
@@ -130,6 +133,18 @@ impl ReadQuorum {
     #[must_use]
     pub(crate) fn with_substitutes(self, has_substitutes: bool) -> Self {
         Self { has_substitutes, ..self }
+    }
+
+    /// Records that a replica's copy is unchecked. Its reply counts only once every owner has sent its copy. If the read
+    /// allows substitutes, it suffices that every owner has replied or failed.
+    pub(crate) fn mark_unchecked(&mut self, slot: Slot) {
+        self.unchecked.insert(slot);
+    }
+
+    /// Returns whether the given replica's copy is unchecked.
+    #[must_use]
+    pub(crate) const fn is_unchecked(&self, slot: Slot) -> bool {
+        self.unchecked.contains(slot)
     }
 
     /// Records one replica's reply to the read.
@@ -285,8 +300,7 @@ impl ReadQuorum {
     /// Returns the number of replies that count toward R.
     #[must_use]
     pub(crate) fn counted(&self) -> u8 {
-        let count = self.replies.iter().filter(|(_, recorded)| recorded.counts).count();
-        u8::try_from(count).expect("there are at most SLOTS_MAX replies")
+        u8::try_from(self.classify_slots().0.count()).expect("there are at most SLOTS_MAX replies")
     }
 
     /// Returns how many more replicas the read must query to reach R, and which replicas are candidates. Assumes that
@@ -294,15 +308,22 @@ impl ReadQuorum {
     #[must_use]
     pub(crate) fn missing(&self, queried: SlotSet) -> (usize, SlotSet) {
         let (counting, uncounted) = self.classify_slots();
-        self.quorums.missing(queried.difference(uncounted).union(counting))
+        self.quorums.missing(queried.difference(uncounted).difference(self.unchecked).union(counting))
     }
 
-    /// Splits the replicas that have replied into those that count toward R and those that do not.
+    /// Splits the replicas that have replied into those that count toward R and those that do not. An unchecked one is
+    /// in neither set until all have replied.
     fn classify_slots(&self) -> (SlotSet, SlotSet) {
         let mut counting = SlotSet::default();
         let mut uncounted = SlotSet::default();
         for (slot, recorded) in &self.replies {
             if recorded.counts { counting.insert(*slot) } else { uncounted.insert(*slot) }
+        }
+        if !self.all_replied() {
+            return (counting.difference(self.unchecked), uncounted);
+        }
+        if !self.has_substitutes && self.replies.iter().any(|(_, recorded)| recorded.item.is_none()) {
+            return (counting.difference(self.unchecked), uncounted.union(self.unchecked));
         }
         (counting, uncounted)
     }

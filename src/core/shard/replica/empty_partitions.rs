@@ -197,7 +197,9 @@ fn empty_copies(cx: &ShardContext<'_>, table: &TableName, request: &ScanRequest)
         let mut sets = env.replica_config(partition).replica_sets();
         let owners = sets.next()?.owners();
         let is_stable_owner = sets.next().is_none() && owners.contains(&env.view.me) && env.owns(partition);
-        let is_complete = !env.is_catching_up(partition) && !cx.is_table_unverified(partition, table.as_bytes());
+        let is_complete = !env.is_catching_up(partition)
+            && !cx.is_table_unverified(partition, table.as_bytes())
+            && !cx.is_unchecked(partition);
         let required = u8::try_from(quorum.of(owners.len())).ok()?;
         let quorum = ScanQuorum { config: env.config_id(partition), required };
         (is_stable_owner && is_complete && cx.lacks_table(partition, table)).then_some((quorum, partition))

@@ -371,7 +371,7 @@ impl ReplicaReader {
         }
         let result = Self::read_result(cx, key, copy, detail);
         let reply = ReadReply { result, unverified: cx.is_key_unverified(partition, key.as_bytes()) };
-        let header = |kind| cx.env().response_header(kind, correlation);
+        let header = |kind| cx.copy_header(kind, correlation, cx.is_unchecked(partition));
         let bytes = match uses {
             Some(uses) => PreReadReply::encode_frame(header(Kind::PreReadReply), &uses, &reply),
             None => Frame::encode(header(Kind::ReadReply), &reply),

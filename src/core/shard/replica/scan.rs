@@ -77,7 +77,7 @@ struct PageRead {
 #[derive(Debug)]
 enum ScanRequester {
     Local(u64),
-    Remote { source: Source, correlation: u64 },
+    Remote { source: Source, correlation: u64, was_unchecked: bool },
 }
 
 /// A listing of a partition's keys for which this shard is collecting pages from a quorum of owners.
@@ -92,6 +92,8 @@ struct CoordinatedScan {
     started_at: Instant,
     mode: ScanMode,
     failed: SlotSet,
+    /// The owners whose copies are unchecked. They count only together with all other owners.
+    unchecked: SlotSet,
     /// The pages that have arrived, including the local one.
     replies: Vec<(Slot, ShortScanReply)>,
     /// The tombstones that the local page lists, by the hashes of their records.
@@ -185,7 +187,8 @@ impl Scans {
         } else {
             ScanMode::AllKeys
         };
-        let requester = ScanRequester::Remote { source, correlation: header.correlation };
+        let was_unchecked = from_peer && cx.is_unchecked(partition);
+        let requester = ScanRequester::Remote { source, correlation: header.correlation, was_unchecked };
         self.read(cx, partition, ScanRange { mode, ..range }, requester);
         Ok(())
     }
@@ -218,6 +221,7 @@ impl Scans {
         let scan_id = self.last_id;
         let partition = request.partition;
         let owners = *cx.env().owners(partition);
+        let local_slot = owners.slot_of(cx.env().view.my_index());
         let mut scan = CoordinatedScan {
             source,
             frame,
@@ -227,6 +231,7 @@ impl Scans {
             started_at: cx.now().instant,
             mode: range.mode,
             failed: SlotSet::default(),
+            unchecked: local_slot.filter(|_| cx.is_unchecked(partition)).into_iter().collect(),
             replies: Vec::new(),
             listed: BTreeMap::new(),
             omitted: TombstoneSummary::default(),
@@ -295,8 +300,8 @@ impl Scans {
                 }
                 self.advance(cx, scan_id, scan);
             }
-            (ScanRequester::Remote { source, correlation }, Ok(LocalPage { page, omitted, .. })) => {
-                let header = cx.env().response_header(Kind::ScanReply, correlation);
+            (ScanRequester::Remote { source, correlation, was_unchecked }, Ok(LocalPage { page, omitted, .. })) => {
+                let header = cx.copy_header(Kind::ScanReply, correlation, was_unchecked);
                 let bytes = if mode == ScanMode::AllKeys {
                     Frame::encode(header, &page)
                 } else {
@@ -305,7 +310,7 @@ impl Scans {
                 };
                 cx.env_mut().reply(source, bytes);
             }
-            (ScanRequester::Remote { source, correlation }, Err(failure)) => {
+            (ScanRequester::Remote { source, correlation, .. }, Err(failure)) => {
                 cx.env_mut().reply_failure(source, correlation, &failure);
             }
         }
@@ -338,6 +343,9 @@ impl Scans {
             (Some(slot), Some(reply)) => {
                 if let Some(proposer) = reply.proposer {
                     cx.record_peer_proposer(scan.request.partition, peer, proposer);
+                }
+                if frame.is_some_and(|frame| frame.header.is_from_unchecked_copy()) {
+                    scan.unchecked.insert(slot);
                 }
                 scan.replies.push((slot, reply));
             }
@@ -462,11 +470,25 @@ impl CoordinatedScan {
     }
 
     fn counted(&self) -> SlotSet {
-        self.agreeing().map(|(slot, _)| *slot).collect()
+        self.trusted(self.agreeing().map(|(slot, _)| *slot).collect())
+    }
+
+    /// Returns `slots` without the owners whose copies are unchecked, unless it has all owners.
+    fn trusted(&self, slots: SlotSet) -> SlotSet {
+        if slots.count() == self.owners.count() { slots } else { slots.difference(self.unchecked) }
+    }
+
+    /// Returns the owners that can no longer count.
+    fn excluded(&self) -> SlotSet {
+        if self.failed.count() == 0 { self.failed } else { self.failed.union(self.unchecked) }
+    }
+
+    fn status(&self) -> QuorumStatus {
+        self.quorums.status(self.trusted(self.replied()), self.excluded())
     }
 
     fn next_step(&self, cx: &ShardContext<'_>) -> ScanStep {
-        match self.quorums.status(self.replied(), self.failed) {
+        match self.status() {
             QuorumStatus::Failed => return ScanStep::Fail,
             QuorumStatus::Pending => return ScanStep::Collect,
             QuorumStatus::Met => {}
@@ -549,8 +571,8 @@ impl CoordinatedScan {
 
     fn fail(&self, cx: &mut ShardContext<'_>) {
         let env = cx.env();
-        let has_failed = self.quorums.status(self.replied(), self.failed) == QuorumStatus::Failed;
-        let missing = if has_failed { self.failed } else { self.quorums.slots().difference(self.counted()) };
+        let has_failed = self.status() == QuorumStatus::Failed;
+        let missing = if has_failed { self.excluded() } else { self.quorums.slots().difference(self.counted()) };
         let names: Vec<String> = missing.iter().map(|slot| env.view.name_of(self.owners.peer(slot))).collect();
         let message = format!(
             "read quorum not met: a complete scan needs {} of the owners of partition {} ({} did not reply or may \

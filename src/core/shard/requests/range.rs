@@ -112,6 +112,8 @@ struct PendingRead {
     watched: WatchedRead,
     /// The purge horizon at the start.
     horizon: Hlc,
+    /// Whether the copy was unchecked at the start.
+    was_unchecked: bool,
 }
 
 /// The recipient of the rows that a range read is fetching from storage: a query that this shard coordinates, or a
@@ -156,6 +158,8 @@ struct RangeQuery {
     /// The owners that count toward R: this node and each peer that matched the local rows or listed its own keys,
     /// excluding any that may have lost acknowledged writes.
     counted: SlotSet,
+    /// The owners whose copies are unchecked (see [`RangeQuery::trusted`]).
+    unchecked: SlotSet,
     /// The purge horizon at the start. A later one says nothing about copies that were read before it.
     horizon: Hlc,
     /// The proposers of linearizable rows that are not final, unless they are among the counted owners.
@@ -270,6 +274,7 @@ impl RangeCoordinator {
             replied: SlotSet::default(),
             timed_out: SlotSet::default(),
             counted: SlotSet::default(),
+            unchecked: cx.is_unchecked(partition).then_some(local_slot).into_iter().collect(),
             horizon: cx.env().purge.horizon,
             missing_proposers: BTreeSet::new(),
             proposer_candidates: SlotSet::default(),
@@ -291,7 +296,9 @@ impl RangeCoordinator {
     fn read(&mut self, cx: &mut ShardContext<'_>, range: KeyRange, reader: RangeReader) {
         let read_id = cx.next_read_id();
         let watched = cx.watch_read(scope_of(&range));
-        self.pending_reads.insert(read_id, PendingRead { reader, watched, horizon: cx.env().purge.horizon });
+        let horizon = cx.env().purge.horizon;
+        let was_unchecked = cx.is_unchecked(range.partition);
+        self.pending_reads.insert(read_id, PendingRead { reader, watched, horizon, was_unchecked });
         cx.read_range(read_id, range);
     }
 
@@ -303,7 +310,9 @@ impl RangeCoordinator {
         read_id: ReadId,
         page: Result<RangePage, ReadError>,
     ) {
-        let Some(PendingRead { reader, watched, horizon }) = self.pending_reads.remove(&read_id) else { return };
+        let Some(PendingRead { reader, watched, horizon, was_unchecked }) = self.pending_reads.remove(&read_id) else {
+            return;
+        };
         let run = page.as_ref().ok().and_then(|page| {
             let mut summary = TombstoneSummary::default();
             for row in page.rows() {
@@ -327,7 +336,7 @@ impl RangeCoordinator {
                 let is_vote = keys().next().is_some_and(is_linearizable);
                 let proposer = if is_vote { cx.reported_proposer(partition) } else { None };
                 let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash, horizon), proposer };
-                let header = cx.env().response_header(Kind::RangeDigestReply, correlation);
+                let header = cx.copy_header(Kind::RangeDigestReply, correlation, was_unchecked);
                 let bytes = Frame::encode(header, &reply);
                 // A matching row of a linearizable item counts as a vote: I17 (votes are durable).
                 match is_vote && keys().any(|key| cx.is_unsynced(key)) {
@@ -390,7 +399,7 @@ impl RangeCoordinator {
         let mut request = None;
         loop {
             let pending = query.contacted.difference(query.replied).difference(query.timed_out);
-            let (_, needed) = quorums.missing(query.counted.union(pending));
+            let (_, needed) = quorums.missing(query.trusted().union(pending));
             let proposers = query.awaited_proposers().difference(query.contacted);
             let candidates = if proposers.count() > 0 { proposers } else { needed.difference(query.contacted) }.iter();
             let rank = |slot: &_| (cx.env().peers.preference(owners.peer(*slot), now.instant), *slot);
@@ -426,7 +435,7 @@ impl RangeCoordinator {
         }
         let pending = query.contacted.difference(query.replied);
         cx.env_mut().record_waits(query.source, &owners, pending, Step::DiskRead, now.instant);
-        if quorums.missing(query.counted).0 == 0 && query.awaited_proposers().count() == 0 {
+        if quorums.missing(query.trusted()).0 == 0 && query.awaited_proposers().count() == 0 {
             if query.missing_proposers.is_empty() || !self.abandon_run(cx, query_id) {
                 self.finish_range(cx, query_id);
             }
@@ -465,6 +474,9 @@ impl RangeCoordinator {
             && query.record_differences(keys)
         {
             query.counted.insert(slot);
+            if frame.is_some_and(|frame| frame.header.is_from_unchecked_copy()) {
+                query.unchecked.insert(slot);
+            }
             if let Some(proposer) = proposer {
                 cx.record_peer_proposer(query.range.partition, peer, proposer);
                 query.missing_proposers.remove(&proposer);
@@ -499,7 +511,7 @@ impl RangeCoordinator {
             let proposer = if is_vote { cx.reported_proposer(partition) } else { None };
             let keys = KeysReply { status: PageStatus::Same, items: Vec::new() };
             let reply = RangeDigestReply { unverified: !cx.env().owns(partition), keys, proposer };
-            let header = cx.env().response_header(Kind::RangeDigestReply, correlation);
+            let header = cx.copy_header(Kind::RangeDigestReply, correlation, cx.is_unchecked(partition));
             cx.env_mut().reply(source, Frame::encode(header, &reply));
         } else {
             self.read(cx, range, RangeReader::Peer { partition, source, correlation, hash, was_unverified });
@@ -559,7 +571,7 @@ impl RangeCoordinator {
         let message = format!(
             "read quorum not met: {} of {} to the range read in {elapsed_ms} ms ({} did not reply or may \
              lack acknowledged writes); retry with the same cursor",
-            query.counted.count(),
+            query.trusted().count(),
             plural(query.owners.required(query.r), "reply"),
             names.join(", ")
         );
@@ -692,6 +704,13 @@ struct ClientPage {
 }
 
 impl RangeQuery {
+    /// Returns the counted owners. Those with unchecked copies are included only once all owners count or, in a sloppy
+    /// read, have replied or failed.
+    fn trusted(&self) -> SlotSet {
+        let finished = if self.request.consistency.is_sloppy() { self.replied } else { self.counted };
+        if finished.count() == self.owners.count() { self.counted } else { self.counted.difference(self.unchecked) }
+    }
+
     fn fail(&self, cx: &mut ShardContext<'_>, failure: Failure) {
         let frame = Frame { header: self.header, body: RequestBody::Range(self.request.clone()) };
         if let Err(failure) = forward_after(cx, self.source, frame, self.range.partition, failure) {

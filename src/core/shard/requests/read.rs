@@ -112,8 +112,11 @@ impl ReadCoordinator {
         }
         // Only owners can prove that a write has no receipt.
         let has_substitutes = consistency.is_sloppy() && purpose != ReadPurpose::PreRead;
-        let quorum = ReadQuorum::new(quorums, initial_policy).with_substitutes(has_substitutes);
+        let mut quorum = ReadQuorum::new(quorums, initial_policy).with_substitutes(has_substitutes);
         let local_slot = operation.local_slot;
+        if cx.is_unchecked(operation.partition) {
+            quorum.mark_unchecked(local_slot);
+        }
         operation.read = Some(ReadState::new(quorum, purpose, local_slot));
         operation.sent_at = cx.now().instant;
         // Contact the peers first, so that a slow local disk overlaps with the round trips instead of adding to them.
@@ -267,6 +270,9 @@ impl ReadCoordinator {
             cx.env_mut().peers.record_round_trip(peer, latency);
             if let Some(read) = &mut operation.read {
                 read.owners_answered.insert(slot);
+                if frame.header.is_from_unchecked_copy() {
+                    read.quorum.mark_unchecked(slot);
+                }
             }
         }
         let reply = match ReadReply::decode(frame.body) {
@@ -391,7 +397,7 @@ impl ReadCoordinator {
             read.peer_vectors.push(item.context());
         }
         read.quorum.add_result(slot, reply);
-        if unusable {
+        if unusable || read.quorum.is_unchecked(slot) {
             fill_read_quorum(cx, operation);
         }
         self.poll_read(replicator, cx, id)

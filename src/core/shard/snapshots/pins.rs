@@ -386,7 +386,7 @@ fn is_complete(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
     if cx.env().has_bug(InjectedBug::PinUnverifiedCopy) {
         return cx.local().has_partition(partition);
     }
-    cx.local().has_partition(partition) && !cx.is_table_unverified(partition, &[])
+    cx.local().has_partition(partition) && !cx.is_table_unverified(partition, &[]) && !cx.is_unchecked(partition)
 }
 
 /// Returns the copies that could answer a strict scan of all tables.
