@@ -311,6 +311,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          a fallback must write one item for two owners in turn, which none of 4,000 seeds does",
     ),
     (
+        SimBug::Shard(InjectedBug::KeepActorAfterIsolation),
+        "`i1_resumed_process_repeats_no_dot_once_all_links_have_broken`: \
+         the simulator never restores the memory of a process",
+    ),
+    (
         SimBug::AcceptUnknownEpochs,
         "`rollback_is_detected_after_any_number_of_isolated_restarts`: a lost disk is detected by its missing state \
          and a copied one by its directory identity, and the simulator never restores a volume snapshot",

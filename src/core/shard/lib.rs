@@ -97,6 +97,7 @@ use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, Kind, ReplicaHealth, Request};
+use rand_core::SeedableRng;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::dispatch::{Dispatcher, TurnInput};
@@ -468,9 +469,18 @@ impl Shard {
         self.handle_response(now, peer, error, storage);
     }
 
+    /// Replaces the seed of the shard's random numbers. The caller does so before it reports a link as up, because the
+    /// process may have been resumed from a snapshot of its memory, and would repeat them.
+    pub fn reseed(&mut self, seed: [u8; 32]) {
+        self.env.rng = SeedableRng::from_seed(seed);
+    }
+
     /// Handles the connection to `peer` going up or down. If it went down, the outstanding requests have an unknown
     /// outcome.
     pub fn handle_peer(&mut self, now: Now, peer: PeerIndex, up: bool, storage: &mut dyn Storage) {
+        if up && self.env.peers.take_all_broken() {
+            self.local.rotate_actors_after_isolation(&self.env);
+        }
         let was_up = self.env.peers.is_up(peer);
         self.env.peers.set_up(peer, up);
         // A broken link loses the frames in transit, even if the peer already counted as down.

@@ -240,6 +240,12 @@ impl<'db> ShardDriver<'db> {
         }
     }
 
+    /// Reports a link to the shard, together with the new seed that [`Shard::reseed`] requires.
+    fn handle_link_state(&mut self, now: Now, peer: PeerIndex, up: bool) {
+        self.shard.reseed(crate::entropy::random());
+        self.shard.handle_peer(now, peer, up, &mut self.storage);
+    }
+
     /// Publishes a status report if the shard has been active, normally at most once per [`PUBLISH_INTERVAL`]. When the
     /// shard goes idle, `wait` wakes up once more to publish the final state.
     fn publish_report(&mut self, now: Now) {
@@ -405,7 +411,7 @@ impl<'db> ShardDriver<'db> {
                     self.shard.set_link_stats(peer, stats);
                 }
                 if let Some(up) = self.links.set_link_state(peer, shard, up) {
-                    self.shard.handle_peer(now, peer, up, &mut self.storage);
+                    self.handle_link_state(now, peer, up);
                 }
             }
             ShardInput::LinkEvent { peer, event } => self.shard.handle_link_event(now, peer, event),
@@ -414,7 +420,7 @@ impl<'db> ShardDriver<'db> {
             }
             ShardInput::Ports { peer, ports, mesh, process } => {
                 if let Some(up) = self.links.open(peer, &ports, mesh, process) {
-                    self.shard.handle_peer(now, peer, up, &mut self.storage);
+                    self.handle_link_state(now, peer, up);
                 }
             }
             ShardInput::PeerConnected(peer) => self.links.on_inbound_certificate(&peer),

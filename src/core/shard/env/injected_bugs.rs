@@ -15,6 +15,8 @@ pub enum InjectedBug {
     /// Deliberately violates I1 (dots are unique): a node keeps writing under the same version vector actor ID after it
     /// has lost a stored item of the partition.
     KeepActorAfterRecordLoss,
+    /// Violates I1 (dots are unique): a node keeps its actors although all of its links have broken.
+    KeepActorAfterIsolation,
     /// Deliberately violates I14 (digests match records): a scrub ignores records that do not match their index rows.
     TrustDigestIndex,
     /// A write without a context replaces only the versions in the coordinator's copy, instead of those in a read

@@ -19,6 +19,8 @@ const FALLBACK_DELAY_MAX: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, Default)]
 struct PeerState {
     up: bool,
+    /// Whether the link has gone down since [`Peers::take_all_broken`] last returned `true`.
+    has_broken: bool,
     /// Whether the failure detector has declared the peer unreachable.
     unreachable: bool,
     /// Moving average of the round-trip time beyond the link's minimum, in nanoseconds.
@@ -48,10 +50,21 @@ impl Peers {
 
     pub(crate) fn set_up(&mut self, peer: PeerIndex, up: bool) {
         if let Some(state) = self.states.get_mut(peer.as_index()) {
+            state.has_broken |= state.up && !up;
             state.up = up;
             state.unresponsive_since = None;
             self.latency.forget(peer);
         }
+    }
+
+    /// Returns whether every link is down, or has broken since this last returned `true`. The links need not have been
+    /// down together, because a node can restore one before it notices that the others are broken.
+    pub(crate) fn take_all_broken(&mut self) -> bool {
+        let are_all_broken = self.states.iter().all(|state| !state.up || state.has_broken);
+        if are_all_broken {
+            self.states.iter_mut().for_each(|state| state.has_broken = false);
+        }
+        are_all_broken
     }
 
     /// Records the failure detector's verdict. Only a change resets the measurements, because a peer that becomes

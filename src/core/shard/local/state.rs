@@ -340,6 +340,16 @@ impl LocalState {
         self.rotate_actors(partition);
     }
 
+    /// Switches to new actors in all partitions, after all links have broken. The process may have been resumed from a
+    /// snapshot of its memory, and would issue the dots since that snapshot again: I1 (dots are unique).
+    pub(crate) fn rotate_actors_after_isolation(&mut self, env: &ShardEnv) {
+        if env.has_bug(InjectedBug::KeepActorAfterIsolation) {
+            return;
+        }
+        self.issuers.clear();
+        self.proposers.clear();
+    }
+
     /// Makes future writes to `partition` use new actor IDs in version vectors, by discarding its dot generators.
     pub(super) fn rotate_actors(&mut self, partition: PartitionId) {
         self.issuers.retain(|(issued_for, _), _| *issued_for != partition);

@@ -134,3 +134,23 @@ fn lww_table_keeps_winning_duplicate_dot() {
         assert_eq!(copy.versions().iter().map(|version| version.dot).collect::<Vec<_>>(), [retried.dot]);
     }
 }
+
+/// The clusters are deterministic, so the two runs stand for two resumptions of one snapshot with memory.
+#[test]
+fn i1_resumed_process_repeats_no_dot_once_all_links_have_broken() {
+    let next_dot = |bug, broken: &[usize], seed| {
+        let mut cluster = three_nodes();
+        cluster.inject_bug(bug);
+        put(&mut cluster, 0, &address("k"), 1, "before the snapshot");
+        for &peer in broken {
+            cluster.set_peer_up(0, peer, false);
+            cluster.shard_mut(0).reseed([seed; 32]);
+            cluster.set_peer_up(0, peer, true);
+        }
+        put(&mut cluster, 0, &address("k"), 2, "after the snapshot")
+    };
+    let repeats = |bug, broken| next_dot(bug, broken, 1) == next_dot(bug, broken, 2);
+    assert!(!repeats(None, &[1, 2]));
+    assert!(repeats(Some(InjectedBug::KeepActorAfterIsolation), &[1, 2]));
+    assert!(repeats(None, &[1, 1, 1]), "one link that flaps must not grow the version vectors");
+}
