@@ -346,6 +346,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          the simulator never restores a volume snapshot that peers can detect",
     ),
     (
+        SimBug::Shard(InjectedBug::RecoverInOnePass),
+        "`i17_vote_for_a_proposal_that_its_proposer_loses_comes_back`: \
+         a voter must lose its data and exchange with one owner while the `Accept` is on its way there",
+    ),
+    (
         SimBug::Shard(InjectedBug::RecoverFromLaterEpoch),
         "`i19_replica_does_not_recover_from_owners_in_a_later_purge_epoch`: \
          a replica must recover and coordinate before it learns of the epoch that purged the item",

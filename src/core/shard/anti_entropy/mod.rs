@@ -119,6 +119,8 @@ struct RunningExchange {
     has_skipped_loss: bool,
     /// Whether the exchange was ended in order to wait for a bulk repair, a snapshot or more urgent exchanges.
     is_deferred: bool,
+    /// Whether the exchange began in the second pass of a recovery of votes.
+    is_second_pass: bool,
     /// The time before which the exchange lists no items, unless it is awaited. See [`RECONNECT_DELAY`].
     list_after: Instant,
     /// The number of differing items found so far.
@@ -132,6 +134,13 @@ struct RunningExchange {
 }
 
 impl RunningExchange {
+    /// Counts the exchange toward the check of an unchecked copy, unless it began in an earlier pass.
+    fn record_check(&self, cx: &mut ShardContext<'_>, result: CheckResult) {
+        if self.is_second_pass || !cx.is_second_pass(self.pair.partition) {
+            cx.record_check(self.pair, result);
+        }
+    }
+
     fn record_item_size(&mut self, bytes: usize) {
         self.merged += 1;
         // A larger item counts at once, because the window is filled before the next one arrives.
@@ -438,6 +447,7 @@ impl AntiEntropy {
             has_read_error: false,
             has_skipped_loss: false,
             is_deferred: false,
+            is_second_pass: cx.is_second_pass(pair.partition),
             list_after: self.up_since.get(&pair.peer).map_or(cx.now().instant, |since| since.after(delay)),
             differences: 0,
             merged: 0,
@@ -696,7 +706,7 @@ impl AntiEntropy {
                 // The peer has no votes to return, so make room for the exchanges with peers that do.
                 let is_passed = reply.has_no_registers && cx.vote_check_awaits(running.pair);
                 if is_passed {
-                    cx.record_check(running.pair, CheckResult::NoRegisters);
+                    running.record_check(cx, CheckResult::NoRegisters);
                 }
                 if is_deferred || is_passed {
                     return self.defer_exchange(cx, exchange);
@@ -859,6 +869,9 @@ impl AntiEntropy {
         }
         if !self.waits_for_disk(cx.now(), pair, outcome) {
             let incarnation = peer_incarnation.expect("a completed exchange has received a compare reply");
+            if running.is_second_pass {
+                cx.local_mut().record_second_pass(pair);
+            }
             cx.verify_when_durable(pair, incarnation, peer_unverified, peer_votes);
         }
     }
@@ -895,7 +908,7 @@ impl AntiEntropy {
             outcome = ExchangeOutcome::Failed;
         }
         match outcome {
-            ExchangeOutcome::Completed { .. } => cx.record_check(pair, CheckResult::Compared),
+            ExchangeOutcome::Completed { .. } => running.record_check(cx, CheckResult::Compared),
             ExchangeOutcome::Failed if running.is_deferred => {}
             ExchangeOutcome::Failed => cx.fail_vote_check(pair, running.peer_lags),
         }

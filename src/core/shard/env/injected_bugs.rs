@@ -207,6 +207,8 @@ pub enum InjectedBug {
     IgnoreMajorityLoss,
     /// Violates I17 (votes are durable): an owner whose disk may yet turn out to be rolled back counts as intact.
     TrustUnconfirmedOwner,
+    /// Violates I17 (votes are durable): a replica that has lost a vote reads each other owner only once.
+    RecoverInOnePass,
     /// Violates I38 (repair does no harm): an unreadable copy is replaced although too few other copies are intact.
     TrustIncompleteRepair,
     /// Violates I38 (repair does no harm): a replica gives up unreadable key ranges without asking the other owners.

@@ -321,6 +321,7 @@ impl LocalState {
         self.rotate_actors_after_move(env, partition);
         // A corrupt or unverified copy must be compared with all of the new owners.
         self.repairs.abandon_rounds(|other| other == partition);
+        self.votes.second_passes.remove(&partition);
         self.readiness.change_owners(partition, env.remaining_owners(partition));
     }
 

@@ -6,7 +6,8 @@
 //!
 //! Unlike a verification, the check skips the owners that are down or cannot complete an exchange. Otherwise a cluster
 //! that restarts without one of its nodes would never vote again. Votes also do not wait for an owner that has no
-//! linearizable items, whose other items may take minutes to compare.
+//! linearizable items, whose other items may take minutes to compare. Like the recovery in `vote_states`, the check
+//! takes two passes.
 //!
 //! # Limitations
 //!
@@ -148,6 +149,10 @@ impl ShardContext<'_> {
     fn advance_check(&mut self, partition: PartitionId) {
         let Some(least) = self.least_check_result(partition) else { return };
         let is_voting = self.vote_state(partition).is_none();
+        if !is_voting && least < CheckResult::Skipped && self.local.begin_second_pass(self.env, partition) {
+            let results = &mut self.local.vote_check.results;
+            return results.retain(|pair, result| pair.partition != partition || *result == CheckResult::Skipped);
+        }
         if least >= CheckResult::Compared {
             self.local.vote_check.partitions.remove(&partition);
         } else if is_voting {

@@ -14,13 +14,24 @@
 //! An owner reports its loss until it votes again. So if two owners lose votes, either one of them has copied the
 //! other's data before the second loss, or each of them counts the other.
 //!
+//! A recovery exchanges with the other owners twice, and the *second pass* begins after the first has ended. A proposal
+//! can be chosen before its proposer's fsync, so one pass could miss it everywhere:
+//!
+//! ```text
+//!   b votes, loses its disk,      c votes, and a acknowledges      a loses power      b exchanges with a
+//!   and exchanges with c
+//! ```
+//!
+//! If the proposer no longer has the proposal in the first pass, its round has ended. Every vote that the round has
+//! counted is then on a disk for the second pass. The same holds for the coordinator of an ordinary write.
+//!
 //! A disk can also lose its last few seconds without a trace, for example when a volume fails over. That looks like any
 //! other crash, so after an unclean start all partitions are `Unchecked`; see `vote_check`.
 //!
 //! A state affects only linearizable tables. For all tables, a `Lost` partition is also unverified, and the copy of an
 //! `Unchecked` one is also unchecked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
@@ -29,7 +40,7 @@ use quorate_protocol::ring::ReplicaSet;
 use quorate_protocol::types::{NodeId, PartitionId, TableName};
 use quorate_protocol::wire::ReplicaVotes;
 
-use super::{LocalState, ShardContext, Waiter};
+use super::{LocalState, ShardContext, ShardEvent, Waiter, pairs_of};
 use crate::anti_entropy::ExchangePair;
 use crate::env::{InjectedBug, ShardEnv};
 
@@ -57,6 +68,8 @@ pub(crate) struct VoteStates {
     states: BTreeMap<PartitionId, VoteState>,
     /// The report of each peer in its latest exchange that counts toward a verification.
     partners: BTreeMap<ExchangePair, ReplicaVotes>,
+    /// The partitions whose second pass has begun, each with the peers that have completed it.
+    pub(super) second_passes: BTreeMap<PartitionId, BTreeSet<u16>>,
 }
 
 impl VoteStates {
@@ -75,6 +88,7 @@ impl VoteStates {
 
     pub(super) fn remove_partition(&mut self, partition: PartitionId) {
         self.states.remove(&partition);
+        self.second_passes.remove(&partition);
         self.partners.retain(|pair, _| pair.partition != partition);
     }
 
@@ -87,6 +101,7 @@ impl VoteStates {
 impl LocalState {
     /// Records that this node may have lost votes in `partition`. The caller must also make the partition unverified.
     pub(crate) fn mark_votes_lost(&mut self, env: &ShardEnv, partition: PartitionId) {
+        self.votes.second_passes.remove(&partition);
         if !env.config.accept_loss && self.votes.get(partition) < Some(VoteState::Lost) {
             self.set_vote_state(partition, Some(VoteState::Lost));
         }
@@ -104,11 +119,37 @@ impl LocalState {
         }
     }
 
+    /// Begins the second pass in `partition`, whose first pass has ended. Returns `false` if it has begun before.
+    pub(super) fn begin_second_pass(&mut self, env: &ShardEnv, partition: PartitionId) -> bool {
+        if env.has_bug(InjectedBug::RecoverInOnePass) || env.has_bug(InjectedBug::RecoverFromOneOwner) {
+            return false;
+        }
+        if self.votes.second_passes.contains_key(&partition) {
+            return false;
+        }
+        self.votes.second_passes.insert(partition, BTreeSet::new());
+        self.events.extend(pairs_of(env, partition).map(ShardEvent::ExchangeNeeded));
+        true
+    }
+
+    /// Records a completed exchange of the second pass.
+    pub(crate) fn record_second_pass(&mut self, pair: ExchangePair) {
+        if self.votes.second_passes.get_mut(&pair.partition).is_some_and(|peers| peers.insert(pair.peer)) {
+            // It counts once its items are durable.
+            self.readiness.void_comparison(pair);
+        }
+    }
+
     /// Ends the recovery of the votes in `partition`, which has been compared with all other owners. Returns `false` if
-    /// that must wait, because it is not known yet whether one of them has lost votes too.
+    /// that must wait for the second pass, or because it is not known yet whether one of them has lost votes too.
     pub(super) fn finish_vote_recovery(&mut self, env: &ShardEnv, partition: PartitionId) -> bool {
         if self.votes.get(partition) != Some(VoteState::Lost) || self.readiness.is_loss_pending(partition) {
             return true;
+        }
+        self.begin_second_pass(env, partition);
+        let is_unfinished = |peers: &BTreeSet<u16>| env.remaining_owners(partition).any(|peer| !peers.contains(&peer));
+        if self.votes.second_passes.get(&partition).is_some_and(is_unfinished) {
+            return false;
         }
         let view = &env.view;
         let report_of = |node: NodeId| {
@@ -145,6 +186,9 @@ impl LocalState {
             Some(state) => self.votes.states.insert(partition, state),
             None => self.votes.states.remove(&partition),
         };
+        if before != state {
+            self.votes.second_passes.remove(&partition);
+        }
         let unchecked = &mut self.vote_check.partitions;
         match state {
             Some(VoteState::Unchecked) => drop(unchecked.insert(partition)),
@@ -168,6 +212,11 @@ impl ShardContext<'_> {
     /// Returns the reason why this node does not vote in `partition`, apart from being unverified.
     pub(crate) fn vote_state(&self, partition: PartitionId) -> Option<VoteState> {
         self.local.votes.get(partition)
+    }
+
+    /// Returns whether an exchange that starts now belongs to the second pass of a recovery.
+    pub(crate) fn is_second_pass(&self, partition: PartitionId) -> bool {
+        self.local.votes.second_passes.contains_key(&partition)
     }
 
     /// Returns whether this node's copy of `table` may lack acknowledged writes. An empty name stands for all tables.

@@ -1,5 +1,7 @@
 //! Tests of H8 (partners are rechecked).
 
+use quorate_protocol::purge::DiskOrigin;
+
 use super::*;
 
 /// The trace in the documentation of `crate::recheck`, with a, b, c and m as nodes 0 to 3.
@@ -43,7 +45,9 @@ fn unverified_replica_repeats_the_exchange_with_a_partner_that_has_changed() {
     for bug in [None, Some(InjectedBug::SkipRecheck)] {
         let mut cluster = three_synced_nodes(Durability::Os);
         cluster.crash(1);
-        cluster.swap_disk(2, TestDisk::default());
+        // A lost disk would need node 1 again, for the second pass.
+        cluster.crash(2);
+        cluster.start(2, Verification::Unsynced, DiskOrigin::Resumed);
         cluster.inject_bug(bug);
         run_exchanges(&mut cluster);
 

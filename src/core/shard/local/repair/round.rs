@@ -2,6 +2,7 @@
 //!
 //! The digest index or a file row usually still describes the unreadable record. The first copy that matches is then
 //! exactly what was lost, so the repair needs no other owner, and the replica forgets no write and no vote.
+//! Otherwise the round reads all copies twice, for the reason that `vote_states` gives.
 
 use core::time::Duration;
 
@@ -49,6 +50,8 @@ pub(super) struct Round {
     /// The survivors of a stored placeholder.
     survivors: Siblings,
     merged: Siblings,
+    /// Whether the copies have been requested again, after their first replies sufficed.
+    is_second_pass: bool,
     replacement: Option<Replacement>,
 }
 
@@ -76,7 +79,16 @@ impl ShardContext<'_> {
             read.survivors(at.key).and_then(|record| decode_verified(&address, &record).ok()).unwrap_or_default();
         let request = ReadRequest { address: address.clone(), dots: Vec::new() };
         let sources = Sources::query(self, at.partition, Kind::Read, &request);
-        let round = Round { sources, address, hash, header, merged: survivors.clone(), survivors, replacement: None };
+        let round = Round {
+            sources,
+            address,
+            hash,
+            header,
+            merged: survivors.clone(),
+            survivors,
+            is_second_pass: false,
+            replacement: None,
+        };
         self.local.repairs.rounds.insert(at.key.clone(), round);
     }
 
@@ -162,7 +174,7 @@ impl ShardContext<'_> {
         item.irreparable_since = (verdict == Verdict::Irreparable).then(|| item.irreparable_since.unwrap_or(now));
         item.is_irreparable = item.irreparable_since.is_some_and(|since| now.since(since) >= IRREPARABLE_TIME);
         if verdict == Verdict::Sufficient {
-            return self.reread(key, Replacement::Sufficient);
+            return self.finish_pass(key);
         }
         if item.is_accepted || item.is_irreparable && self.env.config.accept_loss {
             let waited = now.since(*item.accepted_at.get_or_insert(now));
@@ -175,6 +187,20 @@ impl ShardContext<'_> {
             let at = ItemRef::new(item.partition, key);
             self.report_loss(at);
         }
+    }
+
+    /// Continues a round whose replies suffice: with the second pass, and after that with the replacement.
+    fn finish_pass(&mut self, key: &ItemKey) {
+        let round = &self.local.repairs.rounds[key];
+        if round.is_second_pass || self.env.has_bug(InjectedBug::RecoverInOnePass) {
+            return self.reread(key, Replacement::Sufficient);
+        }
+        let partition = round.sources.partition;
+        let request = ReadRequest { address: round.address.clone(), dots: Vec::new() };
+        let sources = Sources::query(self, partition, Kind::Read, &request);
+        let round = self.local.repairs.rounds.get_mut(key).expect("the caller has found the round");
+        round.sources = sources;
+        round.is_second_pass = true;
     }
 
     /// Stages the files of the replacement, and reads the local copy a last time.

@@ -57,6 +57,13 @@ impl Scenario {
         })
     }
 
+    /// Runs the cluster for some seconds, and holds back all frames that are not between `nodes`.
+    fn run_between(&mut self, nodes: &[usize], seconds: u32) {
+        for _ in 0..seconds {
+            self.run(0, |packet| nodes.contains(&packet.from) && nodes.contains(&packet.to));
+        }
+    }
+
     fn recover(&mut self) {
         self.cluster.inject_bug(self.bug);
         (0..2).for_each(|_| run_exchanges(&mut self.cluster));
@@ -182,6 +189,54 @@ fn i17_short_rollback_is_repaired_before_the_next_vote() {
             assert!(s.wait_for_votes(1));
             s.cluster.crash(0);
             (early, lists, number(s.read(2, &[1, 2])))
+        });
+    }
+}
+
+/// Node 1 loses its vote, and recovers from node 2 before that votes. It recovers from the proposer, node 0, only after
+/// that has acknowledged the write and lost it in a power failure.
+#[test]
+fn i17_vote_for_a_proposal_that_its_proposer_loses_comes_back() {
+    let losses: [fn(&mut Scenario, TestDisk); 3] = [
+        |s, backup| {
+            s.cluster.nodes[1].disk = backup;
+            s.start(1, Verification::Verified);
+            s.cluster.inject_bug(s.bug);
+            s.cluster.set_verification(1, Verification::Lost);
+        },
+        |s, backup| {
+            s.cluster.nodes[1].disk = backup;
+            s.start_unclean(1);
+        },
+        |s, _| {
+            corrupt_record(&mut s.cluster, 1, &s.k);
+            s.cluster.send_inspect(1, &s.k);
+        },
+    ];
+    for (index, lose_vote) in losses.into_iter().enumerate() {
+        check(&[InjectedBug::RecoverInOnePass], (index, None, Some(2)), |s| {
+            let [unsynced, backup] = [0, 1].map(|at| s.cluster.nodes[at].disk.clone());
+            s.cluster.nodes[0].hold_fsync = true;
+            let id = s.send_add(0, 1);
+            s.deliver(id, &[Kind::Accept, Kind::Vote], &[0, 1]);
+            lose_vote(s, backup);
+            s.run_between(&[1, 2], 2);
+            let is_vote = |packet: &Packet| matches!(packet.frame.kind(), Some(Kind::Accept | Kind::Vote));
+            assert_eq!(number(s.run(id, |packet| is_vote(packet) && packet.to != 1)), Some(2));
+
+            // Node 1 misses the restart, so that its requests reach the new process.
+            let recovering = s.cluster.nodes[1].shard.take();
+            let requests = s.cluster.network.iter().filter(|packet| packet.from == 1).cloned().collect();
+            s.cluster.nodes[0].disk = unsynced;
+            s.cluster.nodes[0].hold_fsync = false;
+            s.cluster.restart(0);
+            s.cluster.nodes[1].shard = recovering;
+            s.cluster.network = requests;
+            s.cluster.set_peer_up(0, 1, true);
+            s.run_between(&[0, 1], 4);
+            let early = number(s.read(0, &[0, 1]));
+            s.recover();
+            (index, early, number(s.read(0, &[0, 1])))
         });
     }
 }
