@@ -177,9 +177,11 @@ impl PinStore for ClientItemStore {
 
 impl FeedStore for ClientItemStore {
     fn feed_cluster(&self) -> Result<FeedCluster, ClientError> {
-        let view = &self.shared.map().view;
+        let map = self.shared.map();
+        let view = &map.view;
         Ok(FeedCluster {
             id: view.cluster,
+            written_off: map.ring().written_off().collect(),
             members: view.roster.members().iter().map(|member| member.id).collect(),
             replicas: view.parameters.replicas,
         })

@@ -336,6 +336,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          as for `ReadIgnoresPromise`",
     ),
     (
+        SimBug::Feed(FeedBug::WriteOffIsNoLoss),
+        "`i33_each_write_off_is_one_loss`: \
+         a watch must stay stopped until a node is written off, and the two other logs of a write must be lost",
+    ),
+    (
         SimBug::Shard(InjectedBug::SkipLostItem),
         "`i39_lost_item_stops_no_move_or_purge_and_is_never_absent`: \
          the simulator moves no partition after a majority has lost data",

@@ -166,7 +166,7 @@ fn feed_scenario(options: &mut SimOptions, bug: FeedBug) {
             use_script(options, FeedScript::LateQuorum);
         }
         // With N = 2, no third owner logs the writes that two lost logs hide.
-        FeedBug::NoExpiry | FeedBug::LossForgottenEarly => {
+        FeedBug::NoExpiry | FeedBug::LossForgottenEarly | FeedBug::WriteOffIsNoLoss => {
             with_watchers(options, 3, 2);
             options.nemesis.kinds = vec![Fault::DisableFeedLog];
             options.nemesis.interval_ms = 1_500;

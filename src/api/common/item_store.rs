@@ -14,6 +14,7 @@ use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError, share_get};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Overhead, Resource};
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{
     Address, Instant, OBJECTS_TABLE, PartitionId, TableClass, TableName, VERSIONS_TABLE, WallTime,
@@ -267,8 +268,11 @@ impl ScanStore for NodeItemStore {
 impl FeedStore for NodeItemStore {
     fn feed_cluster(&self) -> Result<FeedCluster, Failure> {
         let view = self.shards.backend.view().ok_or_else(Failure::uninitialized)?;
+        // A cursor with write-offs has a new format, and its client may present it to any node.
+        let is_enabled = view.formats.enables(GatedFix::WrittenOffLogs);
         Ok(FeedCluster {
             id: view.cluster,
+            written_off: view.layout.written_off().filter(|_| is_enabled).collect(),
             members: view.roster.members().iter().map(|member| member.id).collect(),
             replicas: view.replicas(),
         })

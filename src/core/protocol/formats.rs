@@ -103,16 +103,19 @@ pub enum GatedFix {
     UpdateFingerprint,
     /// A grant can show all metrics and no data.
     MetricsGrant,
+    /// A watch cursor lists the write-offs that it has counted as losses.
+    WrittenOffLogs,
 }
 
 impl GatedFix {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Witness,
         Self::LastTouch,
         Self::ForwardedDeadline,
         Self::DeleteTimestamp,
         Self::UpdateFingerprint,
         Self::MetricsGrant,
+        Self::WrittenOffLogs,
     ];
 
     /// Returns the level whose formats the fix needs.
@@ -131,6 +134,7 @@ impl GatedFix {
             Self::DeleteTimestamp => "an update does not bring a deleted record back",
             Self::UpdateFingerprint => "an update that reuses a write ID is refused",
             Self::MetricsGrant => "metrics can be granted without any data",
+            Self::WrittenOffLogs => "a watch over HTTP does not wait for a node that is written off",
         }
     }
 }

@@ -120,6 +120,10 @@ pub(crate) fn observe_nodes(sim: &mut SimCluster) {
         {
             history.record_loss(node_idx, sim.now);
         }
+        for (member, _) in node.view.layout.written_off() {
+            let index = (0..sim.options.nodes).find(|index| node_id(*index) == member);
+            history.record_loss(index.expect("a layout names only simulated nodes"), sim.now);
+        }
         history.has_had_single_node |= node.view.layout.replica_set_size() == 1;
         if sim.metadata_changed_at == sim.now {
             history.future_members.retain(|member| !node.view.layout.nodes().contains(member));

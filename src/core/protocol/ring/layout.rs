@@ -238,6 +238,12 @@ impl Layout {
         self.record.healing.out.get(&node).is_some_and(|out| out.stage == OutStage::WrittenOff)
     }
 
+    /// Returns the nodes that are written off, each with the Unix time in milliseconds at which it went out.
+    pub fn written_off(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        let written_off = self.record.healing.out.iter().filter(|(_, out)| out.stage == OutStage::WrittenOff);
+        written_off.map(|(node, out)| (*node, out.since_ms))
+    }
+
     /// Returns the layout's nodes with their zones and weights, in ID order.
     #[must_use]
     pub fn layout_nodes(&self) -> &[LayoutNode] {

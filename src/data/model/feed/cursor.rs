@@ -2,7 +2,10 @@
 //!
 //! ```text
 //!   base64url(format u8 = 1 | postcard(CursorState) | XXH3-64 of the preceding bytes)
+//!   base64url(format u8 = 2 | postcard(CursorState) | postcard(write-offs) | XXH3-64 of the preceding bytes)
 //! ```
+//!
+//! A cursor without write-offs has format 1, which release 0.5 reads.
 //!
 //! A cursor is not signed. It grants no access, and a forged one misleads only its own watch.
 
@@ -20,6 +23,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::LOGS_MAX;
 
 const FORMAT: u8 = 1;
+const FORMAT_WITH_WRITE_OFFS: u8 = 2;
 /// Maximum length of a cursor as text. It fits [`LOGS_MAX`] members and 4,096 removed ones.
 const TEXT_BYTES_MAX: usize = 256 * 1024;
 
@@ -70,6 +74,10 @@ pub(super) struct LogsCursor {
     pub(super) removed: BTreeSet<NodeId>,
     /// The node whose logs were lost, until that is forgotten.
     pub(super) lost: Option<NodeId>,
+    /// The latest write-off of each member that needs no further loss to be recorded, by the time at which the member
+    /// went out.
+    #[serde(skip)]
+    pub(super) write_offs: BTreeMap<NodeId, u64>,
 }
 
 /// The progress of a watch in one feed log.
@@ -106,7 +114,12 @@ impl WatchCursor {
 
 impl fmt::Display for WatchCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = postcard::to_vec(&(FORMAT, &self.0)).expect("a cursor is always serializable");
+        let write_offs = &self.0.logs.write_offs;
+        let encoded = match write_offs.is_empty() {
+            true => postcard::to_vec(&(FORMAT, &self.0)),
+            false => postcard::to_vec(&(FORMAT_WITH_WRITE_OFFS, &self.0, write_offs)),
+        };
+        let mut bytes = encoded.expect("a cursor is always serializable");
         bytes.extend(xxh3_64(&bytes).to_be_bytes());
         f.write_str(&URL_SAFE_NO_PAD.encode(bytes))
     }
@@ -122,10 +135,17 @@ impl FromStr for WatchCursor {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| WatchCursorError::Malformed)?;
         let intact = bytes.split_last_chunk().filter(|(body, sum)| xxh3_64(body) == u64::from_be_bytes(**sum));
         let (format, body) = intact.and_then(|(body, _)| body.split_first()).ok_or(WatchCursorError::Malformed)?;
-        if *format != FORMAT {
-            return Err(WatchCursorError::Format(*format));
-        }
-        match postcard::from_bytes_exact::<CursorState>(body) {
+        let state = match *format {
+            FORMAT => postcard::from_bytes_exact::<CursorState>(body),
+            FORMAT_WITH_WRITE_OFFS => {
+                postcard::from_bytes_exact(body).map(|(mut state, write_offs): (CursorState, _)| {
+                    state.logs.write_offs = write_offs;
+                    state
+                })
+            }
+            other => return Err(WatchCursorError::Format(other)),
+        };
+        match state {
             Ok(state) if state.logs.is_valid() => Ok(Self(Box::new(state))),
             _ => Err(WatchCursorError::Malformed),
         }

@@ -4,6 +4,9 @@
 //! replaced, a log was trimmed or is turned off, or the node was down when the watch began. Each write that this hides
 //! is also in another node's log, where it was logged no later than `write_time_max` after the loss. The
 //! exception is a write to a partition with a single owner, so the loss of such an entry expires the cursor at once.
+//!
+//! The write-off of a node is one such loss. From then on, the node owns nothing, so the watch does not *count* it: it
+//! waits for none of its logs. The watch keeps its positions and polls it, because the node may return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -115,6 +118,10 @@ pub(super) struct Logs {
     /// The logs of each member, by shard. A removed member stays until the entries of its closed logs are done.
     members: BTreeMap<NodeId, Vec<Log>>,
     removed: BTreeSet<NodeId>,
+    /// The members that are written off now.
+    written_off: BTreeSet<NodeId>,
+    /// See [`LogsCursor::write_offs`].
+    write_offs: BTreeMap<NodeId, u64>,
     members_digest: u64,
     lost: Option<NodeId>,
     /// Whether the watch is still collecting its first positions. Until then it has promised nothing.
@@ -129,11 +136,13 @@ impl Logs {
     /// Continues from `cursor`, or starts at the end of every log.
     pub(super) fn new(cursor: Option<LogsCursor>, replicas: u8, write_time_max: Duration) -> Self {
         let is_starting = cursor.is_none();
-        let LogsCursor { members, removed, lost } = cursor.unwrap_or_default();
+        let LogsCursor { members, removed, lost, write_offs } = cursor.unwrap_or_default();
         let members = members.into_iter().map(|(node, logs)| (node, logs.into_iter().map(Log::new).collect()));
         Self {
             members: members.collect(),
             removed,
+            written_off: BTreeSet::new(),
+            write_offs,
             members_digest: 0,
             lost,
             is_starting,
@@ -161,17 +170,40 @@ impl Logs {
         for node in &theirs.removed {
             let logs = self.members.get(node);
             let is_read = logs.is_some_and(|logs| logs.iter().all(|log| log.progress.read().is_closed));
-            let is_ignored = self.is_starting || logs.is_none() && self.bugs.has(FeedBug::UnseenNodesNotCounted);
+            let is_ignored = self.is_starting
+                || self.written_off.contains(node)
+                || logs.is_none() && self.bugs.has(FeedBug::UnseenNodesNotCounted);
             if self.removed.insert(*node) && !is_read {
                 if !is_ignored {
                     self.record_loss(*node)?;
                 }
                 self.members.remove(node);
+                self.write_offs.remove(node);
             }
         }
         let active = self.members.keys().filter(|node| !self.removed.contains(node)).copied().collect();
         self.members_digest = FeedMembers { active, removed: self.removed.clone() }.digest();
         self.check_count()
+    }
+
+    /// Stops counting the members that are written off, and counts those again that have returned. `written_off` has the
+    /// time at which each went out, so that a member that has returned and died unnoticed is another loss.
+    pub(super) fn set_written_off(&mut self, written_off: &BTreeMap<NodeId, u64>) -> Result<(), FeedError> {
+        let is_member = |node: &NodeId| self.members.contains_key(node) && !self.removed.contains(node);
+        self.written_off = written_off.keys().copied().filter(is_member).collect();
+        for node in self.written_off.clone() {
+            let since = written_off[&node];
+            let is_new = self.write_offs.insert(node, since) != Some(since);
+            if is_new && !self.is_starting && !self.bugs.has(FeedBug::WriteOffIsNoLoss) {
+                self.record_loss(node)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the logs of the members that are not written off.
+    fn counted(&self) -> impl Iterator<Item = (&NodeId, &Vec<Log>)> + Clone {
+        self.members.iter().filter(|(node, _)| !self.written_off.contains(node))
     }
 
     fn count(&self) -> usize {
@@ -186,13 +218,13 @@ impl Logs {
     fn is_redundant(&self, node: NodeId) -> bool {
         self.replicas > 1
             && self.members.get(&node).into_iter().flatten().all(|log| log.sole_until.is_none())
-            && self.members.iter().any(|(other, logs)| *other != node && logs.iter().any(Log::has_position))
+            && self.counted().any(|(other, logs)| *other != node && logs.iter().any(Log::has_position))
     }
 
     fn record_loss(&mut self, node: NodeId) -> Result<(), FeedError> {
-        let mut other_logs = self.members.iter().filter(|(other, _)| **other != node).flat_map(|(_, logs)| logs);
+        let is_unread = |log: &Log| log.progress.read().start == LogStart::End;
         let is_second = self.lost.is_some_and(|lost| lost != node)
-            || other_logs.any(|log| log.progress.read().start == LogStart::End);
+            || self.counted().any(|(other, logs)| *other != node && logs.iter().any(is_unread));
         if (is_second || !self.is_redundant(node)) && !self.bugs.has(FeedBug::NoExpiry) {
             return Err(FeedError::CursorExpired);
         }
@@ -208,16 +240,17 @@ impl Logs {
     /// one of them returns or is removed.
     pub(super) fn try_start(&mut self, is_late: bool) -> Result<bool, FeedError> {
         if !self.is_starting {
-            return Ok(is_late || self.members.values().flatten().all(|log| log.has_responded));
+            return Ok(is_late || self.counted().flat_map(|(_, logs)| logs).all(|log| log.has_responded));
         }
-        let missing: Vec<_> = self.members.iter().filter(|(_, logs)| !logs.iter().all(Log::has_position)).collect();
+        let counted = self.counted().count();
+        let missing: Vec<_> = self.counted().filter(|(_, logs)| !logs.iter().all(Log::has_position)).collect();
         let off = missing.iter().filter(|(_, logs)| logs.iter().any(|log| log.is_off)).count();
-        if off > usize::from(self.replicas > 1 && self.members.len() > 1) {
+        if off > usize::from(self.replicas > 1 && counted > 1) {
             return Err(FeedError::TurnedOff);
         }
         let is_given_up = |log: &Log| match missing.len() {
             1 => is_late || log.is_off || log.failures.any(),
-            count => 2 * count < self.members.len() && is_late && log.failures.any(),
+            count => 2 * count < counted && is_late && log.failures.any(),
         };
         if missing.iter().all(|(node, logs)| self.is_redundant(**node) && logs.iter().any(is_given_up)) {
             self.lost = missing.first().map(|(node, _)| **node);
@@ -279,7 +312,7 @@ impl Logs {
     /// Returns the time for which most members have been failing, or any that the watch cannot do without.
     pub(super) fn outage(&self, now: Instant) -> Duration {
         let of_member = |logs: &Vec<Log>| logs.iter().map(|log| log.failures.duration(now)).max().unwrap_or_default();
-        let mut durations: Vec<_> = self.members.values().map(of_member).collect();
+        let mut durations: Vec<_> = self.counted().map(|(_, logs)| of_member(logs)).collect();
         durations.sort_unstable_by(|a, b| b.cmp(a));
         let tolerated = if self.is_starting || self.replicas == 1 { 0 } else { durations.len() / 2 };
         durations.get(tolerated).copied().unwrap_or_default()
@@ -287,8 +320,8 @@ impl Logs {
 
     /// Returns whether the polls of most members are failing or overdue.
     pub(super) fn is_cut_off(&self, now: Instant) -> bool {
-        let unresponsive = self.members.values().filter(|logs| logs.iter().any(|log| log.is_unresponsive(now)));
-        2 * unresponsive.count() > self.members.len()
+        let unresponsive = self.counted().filter(|(_, logs)| logs.iter().any(|log| log.is_unresponsive(now)));
+        2 * unresponsive.count() > self.counted().count()
     }
 
     /// Returns a time such that every write that was acknowledged before it has an entry that is done.
@@ -296,7 +329,7 @@ impl Logs {
     /// Two nodes have logged such a write, so one node is exempt: the one whose logs are lost, or else the slowest.
     pub(super) fn complete_at(&self) -> Option<Instant> {
         let of_member = |logs: &[Log]| logs.iter().map(|log| log.complete_at(self.bugs)).min().flatten();
-        let times = self.members.iter().map(|(node, logs)| (of_member(logs), *node));
+        let times = self.counted().map(|(node, logs)| (of_member(logs), *node));
         if self.bugs.has(FeedBug::LagOfFastestNode) {
             return times.max()?.0;
         }
@@ -368,7 +401,7 @@ impl Logs {
         let is_covered = |(node, logs): (&NodeId, &Vec<Log>)| {
             logs.iter().all(if self.lost == Some(*node) { Log::has_position } else { Log::covers_loss })
         };
-        if self.members.iter().all(is_covered) || self.bugs.has(FeedBug::LossForgottenEarly) {
+        if self.counted().all(is_covered) || self.bugs.has(FeedBug::LossForgottenEarly) {
             self.lost = None;
         }
         for log in self.members.values_mut().flatten() {
@@ -384,6 +417,7 @@ impl Logs {
             // A watch that resumes cannot read the rest of a removed member's logs, and must count them as lost.
             removed: self.removed.iter().filter(|node| !self.members.contains_key(node)).copied().collect(),
             lost: self.lost,
+            write_offs: self.write_offs.clone(),
         }
     }
 }

@@ -35,6 +35,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
@@ -88,6 +89,8 @@ pub struct FeedCluster {
     pub id: ClusterId,
     /// Some or all of the members. Their replies name the others.
     pub members: Vec<NodeId>,
+    /// The members that are written off, each with the Unix time in milliseconds at which it went out.
+    pub written_off: BTreeMap<NodeId, u64>,
     /// The replication factor.
     pub replicas: u8,
 }
@@ -201,6 +204,8 @@ pub enum FeedBug {
     LossForgottenEarly,
     /// The removal of a member that the watch has never seen is no loss.
     UnseenNodesNotCounted,
+    /// The write-off of a member is no loss.
+    WriteOffIsNoLoss,
     /// The lag is that of the most current node, such as the one that is cut off together with the watch.
     LagOfFastestNode,
     /// The lag counts an entry as delivered once it has been received.
@@ -254,6 +259,7 @@ impl<S: FeedStore> Watch<S> {
         };
         let mut reader = Reader::new(scope, start, store.instant())?;
         reader.add_members(&cluster.members)?;
+        reader.set_written_off(&cluster.written_off)?;
         let (sender, responses) = mpsc::unbounded_channel();
         Ok(Self { store, reader, sender, responses })
     }
@@ -318,11 +324,12 @@ impl<S: FeedStore> Watch<S> {
         }
     }
 
-    /// Follows changes of N, and finds the cluster even if every member in the cursor has left.
+    /// Follows write-offs and changes of N, and finds the cluster even if every member in the cursor has left.
     fn refresh_cluster(&mut self) -> Result<(), WatchError<S::Error>> {
         let cluster = self.store.feed_cluster().map_err(WatchError::Store)?;
         self.reader.set_replicas(cluster.replicas);
-        Ok(self.reader.add_members(&cluster.members)?)
+        self.reader.add_members(&cluster.members)?;
+        Ok(self.reader.set_written_off(&cluster.written_off)?)
     }
 
     fn send(&self, request: Request) {

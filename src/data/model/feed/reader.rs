@@ -1,5 +1,6 @@
 //! The state machine of a watch. It does no I/O: it returns requests, and is given their responses.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -157,6 +158,11 @@ impl Reader {
     pub(super) fn add_members(&mut self, members: &[NodeId]) -> Result<(), FeedError> {
         let members = FeedMembers { active: members.iter().copied().collect(), ..FeedMembers::default() };
         self.logs.merge_members(&members).inspect_err(|error| self.error = Some(error.clone()))
+    }
+
+    /// Adopts the store's [`FeedCluster::written_off`](super::FeedCluster::written_off).
+    pub(super) fn set_written_off(&mut self, written_off: &BTreeMap<NodeId, u64>) -> Result<(), FeedError> {
+        self.logs.set_written_off(written_off).inspect_err(|error| self.error = Some(error.clone()))
     }
 
     /// Returns the cursor if a checkpoint is due. The caller must have delivered all changes so far.

@@ -16,7 +16,7 @@ use quorate_protocol::wire::{
 
 use super::log_clock::LogClock;
 use super::reader::{Reader, Request, Response, Scope};
-use super::{FeedError, LOGS_MAX, WatchCursor, WatchCursorError, WatchStart};
+use super::{Bugs, FeedBug, FeedError, LOGS_MAX, WatchCursor, WatchCursorError, WatchStart};
 
 const WRITE_TIME_MAX: Duration = Duration::from_mins(2);
 const ORDER: ScanOrder = ScanOrder { hash_seed: 1, partitions: 4 };
@@ -62,6 +62,7 @@ struct Fixture {
     now: Instant,
     nodes: BTreeMap<u8, Node>,
     removed: BTreeSet<NodeId>,
+    written_off: BTreeMap<NodeId, u64>,
     /// The values that a strict read shows.
     items: BTreeMap<u16, u64>,
     expires_at: Expiry,
@@ -87,6 +88,7 @@ impl Fixture {
             now,
             nodes: BTreeMap::new(),
             removed: BTreeSet::new(),
+            written_off: BTreeMap::new(),
             items: BTreeMap::new(),
             expires_at: Expiry::NEVER,
             are_reads_failing: false,
@@ -129,6 +131,12 @@ impl Fixture {
     fn remove(&mut self, node: u8) {
         self.nodes.remove(&node);
         self.removed.insert(NodeId::new(node.into()));
+    }
+
+    /// Stops a node and writes it off, which the watch learns at its next checkpoint.
+    fn write_off(&mut self, node: u8) {
+        self.node(node).is_up = false;
+        self.written_off.insert(NodeId::new(node.into()), self.now.since(Instant::default()).as_secs());
     }
 
     fn log_time(&self) -> LogTime {
@@ -187,6 +195,7 @@ impl Fixture {
     fn take_checkpoint(&mut self) -> Result<bool, FeedError> {
         let Some(cursor) = self.reader.poll_checkpoint(self.now)? else { return Ok(false) };
         self.cursor = Some(cursor);
+        self.reader.set_written_off(&self.written_off)?;
         Ok(true)
     }
 
@@ -493,6 +502,59 @@ fn watch_starts_without_a_minority_and_expires_when_one_of_it_returns() {
     }
 }
 
+/// Regression test: the lag grew without end after the second write-off, and no watch could begin after the third.
+#[test]
+fn watch_needs_nothing_from_nodes_that_are_written_off() {
+    for is_running in [false, true] {
+        let mut fixture = Fixture::new(WatchStart::Now);
+        (4..=6).for_each(|node| fixture.join(node));
+        fixture.reader.add_members(&[3, 4, 5, 6].map(NodeId::new)).unwrap();
+        for node in 4..=6 {
+            if is_running {
+                fixture.run(WRITE_TIME_MAX + 10 * SECOND).unwrap();
+            }
+            fixture.write_off(node);
+        }
+        fixture.reader.set_written_off(&fixture.written_off).unwrap();
+        fixture.run(WRITE_TIME_MAX + 10 * SECOND).unwrap();
+        fixture.resume();
+        fixture.node(3).is_up = false;
+        assert_eq!((fixture.health(), fixture.stalls), ((true, false), 0));
+
+        // Neither their removal nor one more lost disk is a second loss.
+        (5..=6).for_each(|node| fixture.remove(node));
+        fixture.wipe(3);
+        fixture.node(3).is_up = true;
+        fixture.run(WRITE_TIME_MAX + 10 * SECOND).unwrap();
+
+        fixture.written_off.clear();
+        fixture.node(4).is_up = true;
+        fixture.run(5 * SECOND).unwrap();
+        fixture.write(&[4], 7, 1);
+        fixture.run(2 * SECOND).unwrap();
+        assert_eq!(fixture.changes, [(7, Some(1))], "a node that returns is read again");
+    }
+}
+
+#[test]
+fn i33_each_write_off_is_one_loss() {
+    for (bug, expected) in [(None, Err(FeedError::CursorExpired)), (Some(FeedBug::WriteOffIsNoLoss), Ok(()))] {
+        for has_returned_unnoticed in [false, true] {
+            let mut fixture = Fixture::started();
+            if has_returned_unnoticed {
+                fixture.write_off(3);
+                fixture.run(WRITE_TIME_MAX + 10 * SECOND).unwrap();
+            }
+            fixture.write(&[2, 3], 7, 1);
+            fixture.write_off(3);
+            fixture.wipe(2);
+            fixture.resume();
+            fixture.reader.set_bugs(Bugs(bug));
+            assert_eq!(fixture.run(3 * SECOND), expected);
+        }
+    }
+}
+
 #[test]
 fn new_member_is_read_from_its_beginning() {
     let mut fixture = Fixture::started();
@@ -699,6 +761,16 @@ fn cursor_encoding_is_stable() {
     let mut fixture = Fixture::started();
     fixture.write(&[1, 2], 7, 1);
     fixture.remove(3);
+    fixture.run(3 * SECOND).unwrap();
+    assert_eq!(fixture.cursor.as_ref().unwrap().to_string(), TEXT);
+    assert_eq!(TEXT.parse().ok(), fixture.cursor);
+}
+
+#[test]
+fn encoding_of_a_cursor_with_a_write_off_is_stable() {
+    const TEXT: &str = "";
+    let mut fixture = Fixture::started();
+    fixture.write_off(3);
     fixture.run(3 * SECOND).unwrap();
     assert_eq!(fixture.cursor.as_ref().unwrap().to_string(), TEXT);
     assert_eq!(TEXT.parse().ok(), fixture.cursor);

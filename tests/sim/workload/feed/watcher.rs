@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use quorate_model::feed::{FeedCluster, FeedError, Watch, WatchCheckpoint, WatchError, WatchEvent, WatchStart};
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, ClusterId, Instant, TableName, WallTime};
 use quorate_protocol::wire::{GetReply, LogStatus};
@@ -312,9 +313,11 @@ impl Watcher {
 /// Returns the cluster as a client of `node` knows it.
 pub(super) fn feed_cluster(sim: &SimCluster, node: u16) -> FeedCluster {
     let options = &sim.options;
+    let view = &sim.nodes[usize::from(node)].view;
     FeedCluster {
         id: ClusterId::new(options.seed.into()),
         members: requests::visible_members(sim, node).active.into_iter().collect(),
-        replicas: sim.nodes[usize::from(node)].view.replicas(),
+        written_off: view.layout.written_off().filter(|_| view.formats.enables(GatedFix::WrittenOffLogs)).collect(),
+        replicas: view.replicas(),
     }
 }

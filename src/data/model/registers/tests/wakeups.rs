@@ -46,7 +46,12 @@ impl ScanStore for TestStore {
 
 impl FeedStore for TestStore {
     fn feed_cluster(&self) -> Result<FeedCluster, Failure> {
-        Ok(FeedCluster { id: ClusterId::new(1), members: (0..3).map(NodeId::new).collect(), replicas: 3 })
+        Ok(FeedCluster {
+            id: ClusterId::new(1),
+            members: (0..3).map(NodeId::new).collect(),
+            written_off: [].into(),
+            replicas: 3,
+        })
     }
 
     async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, Failure> {
