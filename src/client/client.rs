@@ -217,8 +217,8 @@ impl Client {
     /// Returns the number of writes that await hinted handoff on the members that respond. A scan can miss such writes,
     /// because it queries only the owners of each partition.
     pub async fn pending_hints(&self) -> u64 {
-        let view = self.view();
-        let members = view.roster.members().iter();
+        let map = self.0.map();
+        let members = map.counted_nodes();
         let requests = members.map(|member| tokio::time::timeout(HINT_COUNT_TIMEOUT, self.status(&member.name)));
         join_all(requests).await.into_iter().flatten().flatten().map(|status| status.hints).sum()
     }

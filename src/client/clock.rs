@@ -101,7 +101,7 @@ impl Client {
     pub(crate) async fn read_member_clocks(&self) -> Result<Vec<ClockReading>, ClientError> {
         let map = self.0.map();
         let read = async |node| ClockReading::fetch(&self.admin(node).await?).await;
-        let mut replies: FuturesUnordered<_> = map.nodes().iter().map(|node| read(node.id)).collect();
+        let mut replies: FuturesUnordered<_> = map.counted_nodes().map(|node| read(node.id)).collect();
         let mut readings = loop {
             match replies.next().await.ok_or(ClientError::NoNodes)? {
                 Ok(first) => break vec![first],

@@ -200,6 +200,11 @@ impl ClusterMap {
         &self.nodes
     }
 
+    /// Returns the members that are not written off.
+    pub(crate) fn counted_nodes(&self) -> impl Iterator<Item = &Arc<RemoteNode>> {
+        self.nodes.iter().filter(|node| !self.layout.is_written_off(node.id))
+    }
+
     /// Records the address and the shard ports of the node that served the view. Reusing the ports saves a handshake
     /// for a command that sends only one request.
     pub(crate) fn record_seed(&self, seed: &AdminClient) {

@@ -127,26 +127,21 @@ pub(crate) fn is_write_stall_local(shared: &NodeShared, duration: Duration) -> b
     let stalled =
         counts.iter().find(|count| count.first.kind == FindingKind::WriteStall).map_or(0, |count| count.count);
     // Fetched findings can be two rounds old, and would then lack the stalls that began together with this one.
-    duration > STALL_MIN + 2 * pause(&view) && 2 * u64::from(stalled) < counted_members(&view).count() as u64
+    duration > STALL_MIN + 2 * pause(&view) && 2 * u64::from(stalled) < view.counted_members().count() as u64
 }
 
 /// Returns whether the node has just started and still lacks links, so that it would take running members for down.
 fn is_connecting(shared: &NodeShared, view: &View) -> bool {
     let up = shared.links().values().filter(|link| link.is_up()).count();
-    up + 1 < counted_members(view).count() && shared.readiness.connecting_for(shared.clock.instant()) < CONNECT_GRACE
+    up + 1 < view.counted_members().count() && shared.readiness.connecting_for(shared.clock.instant()) < CONNECT_GRACE
 }
 
 /// Returns whether this node is not a member yet, or does not reach half of the members.
 fn is_cut_off(shared: &NodeShared) -> bool {
     let Some((view, gossip)) = shared.view().zip(shared.gossip()) else { return true };
     let down = gossip.down_for();
-    2 * counted_members(&view).filter(|node| down.iter().any(|(down, _)| down == node)).count()
-        >= counted_members(&view).count()
-}
-
-/// Returns the members that are not written off.
-fn counted_members(view: &View) -> impl Iterator<Item = NodeId> {
-    view.roster.members().iter().map(|member| member.id).filter(|node| !view.layout.is_written_off(*node))
+    2 * view.counted_members().filter(|node| down.iter().any(|(down, _)| down == node)).count()
+        >= view.counted_members().count()
 }
 
 fn pause(view: &View) -> Duration {

@@ -603,7 +603,7 @@ impl NodeShared {
     /// Returns whether no seed can lead to another member. A name that is not a member's may resolve to any of them.
     fn has_stale_seeds(&self) -> bool {
         let Some(view) = self.view() else { return false };
-        let others = || view.roster.members().iter().filter(|member| member.id != self.node);
+        let others = || view.registry.counted_members(&view.layout).filter(|member| member.id != self.node);
         let is_useful = |seed: &HostPort| {
             let may_be =
                 |member: &Member| member.address == *seed || seed.ip().is_none() || member.address.ip().is_none();

@@ -187,6 +187,16 @@ impl View {
         self.nodes.iter().filter(is_active_peer).filter_map(|node| self.peer_of(*node))
     }
 
+    /// Returns the [`MemberRegistry::counted_members`], which can include this node.
+    pub fn counted_members(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.registry.counted_members(&self.layout).map(|member| member.id)
+    }
+
+    /// Returns those of [`Self::others`] that are not written off.
+    pub fn counted_others(&self) -> impl Iterator<Item = PeerIndex> + '_ {
+        self.others().filter(|peer| self.node_of(*peer).is_some_and(|node| !self.layout.is_written_off(node)))
+    }
+
     /// Returns a copy of this snapshot of the cluster state with different keys for authenticating causal context
     /// tokens.
     #[must_use]

@@ -164,7 +164,7 @@ impl Rebalancer {
         if !state.ownership.needs_all_members(others) {
             return Vec::new();
         }
-        view.others().filter(|peer| !state.responded.contains(peer)).collect()
+        view.counted_others().filter(|peer| !state.responded.contains(peer)).collect()
     }
 
     /// Returns the time at which rebalancing messages are next resent. The first tick is due immediately.
@@ -415,7 +415,7 @@ impl Rebalancer {
     fn step(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let view = cx.env().view.clone();
         let Some(state) = self.moves.get_mut(&partition) else { return };
-        let all_responded = view.others().all(|peer| state.responded.contains(&peer));
+        let all_responded = view.counted_others().all(|peer| state.responded.contains(&peer));
         let others = PeerView { registry: &view.registry, absent: &self.absent, all_reported: all_responded };
         inject_skipped_exchanges(cx, state);
         // If all other owners are dead, no exchange will come to end the verification.

@@ -36,8 +36,9 @@ pub(crate) fn handle_pong(shared: &NodeShared, node: NodeId, frame: &Frame) {
     shared.notify_shards(|| ShardInput::ClockBounds(bounds));
 }
 
+/// Returns whether `node` was removed or written off. Its last sample would otherwise stay in the median, and drift.
 fn is_former_member(shared: &NodeShared, node: NodeId) -> bool {
-    shared.view().is_some_and(|view| view.roster.member(node).is_none() || view.registry.removal(node).is_some())
+    shared.view().is_some_and(|view| view.counted_members().all(|member| member != node))
 }
 
 /// Polls the clocks of all members periodically, and logs when this node's clock skew crosses the limit.

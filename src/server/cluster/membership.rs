@@ -27,6 +27,7 @@ impl Gossip {
         let mut membership = Membership::new(config, me, generation, member_ids(metadata), seed, now);
         let (roster, layout) = metadata.digests();
         membership.set_digests(roster, layout);
+        membership.set_counted_members(metadata.registry().counted_members(metadata.layout()).count());
         let membership = Mutex::new(membership);
         Self(Arc::new(GossipInner { clock, membership, down_since: Mutex::default(), notify: Notify::new() }))
     }
@@ -41,6 +42,7 @@ impl Gossip {
             membership.set_roster(now, members);
         }
         membership.set_digests(roster, layout);
+        membership.set_counted_members(metadata.registry().counted_members(metadata.layout()).count());
         drop(membership);
         self.0.notify.notify_one();
     }

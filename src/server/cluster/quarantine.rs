@@ -108,7 +108,7 @@ impl Quarantine {
 /// raise the number of sources that [`MEMBERS_MIN`] requires.
 pub(crate) fn unless_majority(sources: Sources, metadata: &ClusterMetadata) -> Sources {
     let registry = metadata.registry();
-    let counted = registry.members().filter(|member| !metadata.layout().is_written_off(member.id));
+    let counted = registry.counted_members(metadata.layout());
     let members = counted.count().max(metadata.layout().parameters().replicas.into()).max(MEMBERS_MIN);
     let confirmed = sources.keys().filter(|node| registry.is_member(**node)).count();
     if confirmed > members / 2 { Sources::new() } else { sources }

@@ -54,14 +54,15 @@ impl ControlPlane {
         let links = shared.links();
         let view = shared.view();
         let is_written_off = |member| view.as_ref().is_some_and(|view| view.layout.is_written_off(member));
-        let others = links.keys().filter(|member| !is_written_off(**member)).count();
-        shared.access.set_cut_off(links.values().filter(|link| link.is_up()).count() < others.div_ceil(2));
+        let counted = || links.iter().filter(|(member, _)| !is_written_off(**member));
+        let others = counted().count();
+        shared.access.set_cut_off(counted().filter(|(_, link)| link.is_up()).count() < others.div_ceil(2));
         if shared.access.is_synchronized() || view.is_none() {
             return;
         }
         let now = shared.clock.instant();
         let mut merged = 0;
-        for (member, link) in links.iter() {
+        for (member, link) in counted() {
             match self.policy_fetches.get(member) {
                 Some(PolicyFetch::Merged) => merged += 1,
                 Some(PolicyFetch::SentAt(sent)) if now.since(*sent) < FETCH_RETRY_INTERVAL => {}

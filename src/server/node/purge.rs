@@ -119,7 +119,7 @@ fn summarize(tracker: &PurgeTracker, shared: &NodeShared) -> PurgeSummary {
 fn stale_directory_error(shared: &NodeShared, stale: &StaleDisk) -> NodeError {
     let view = shared.view().expect("only a member learns that its directory is stale");
     // The directory's layout is as old as its data, so any member may own one of its partitions by now.
-    let others = view.registry.members().filter(|member| member.id != view.me);
+    let others = view.registry.counted_members(&view.layout).filter(|member| member.id != view.me);
     let others: Vec<_> = others.map(|member| (member.id, member.name.as_str())).collect();
     NodeError::StaleDirectory {
         path: shared.config.data_dir.clone(),

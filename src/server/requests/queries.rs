@@ -35,7 +35,7 @@ pub(crate) async fn gather<T: DeserializeOwned>(
     view: &View,
     query: MemberQuery,
 ) -> Gathered<Vec<T>> {
-    let members = view.roster.members();
+    let members: Vec<_> = view.registry.counted_members(&view.layout).collect();
     let replies = join_all(members.iter().map(|member| member_queries::send(node, member.id, query.clone()))).await;
     let mut gathered = Gathered { result: Vec::new(), warnings: Vec::new() };
     for (member, reply) in members.iter().zip(replies) {

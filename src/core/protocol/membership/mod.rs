@@ -244,6 +244,12 @@ impl Membership {
         membership
     }
 
+    /// Sets the number of members that are not written off, until the next [`Self::set_roster`]. A suspicion would
+    /// otherwise wait for the confirmations of members that are gone.
+    pub fn set_counted_members(&mut self, count: usize) {
+        self.suspicion_timeout = SuspicionTimeout::new(&self.config, count);
+    }
+
     /// Replaces the set of members, keeping the state of those that remain.
     pub fn set_roster(&mut self, now: Instant, roster: MemberIds) {
         let mut table = MemberTable::new(roster);

@@ -135,6 +135,12 @@ impl MemberRegistry {
         self.all_members().filter(is_active)
     }
 
+    /// Returns the members that `layout` has not written off. A rule that needs all members, or a share of them, counts
+    /// only these, because the others own nothing and may never return.
+    pub fn counted_members<'a>(&'a self, layout: &'a super::Layout) -> impl Iterator<Item = &'a Member> {
+        self.members().filter(|member| !layout.is_written_off(member.id))
+    }
+
     /// Returns all current and removed members, in ID order.
     pub fn all_members(&self) -> impl Iterator<Item = &Member> {
         self.members.values().map(|(_, member)| member)

@@ -72,7 +72,7 @@ impl EmptyPartitions {
         let mut nodes = vec![env.view.my_index()];
         let mut spare_nodes = 0;
         if request.use_quorum {
-            let (up, down): (Vec<_>, Vec<_>) = env.view.others().partition(|peer| env.peers.is_up(*peer));
+            let (up, down): (Vec<_>, Vec<_>) = env.view.counted_others().partition(|peer| env.peers.is_up(*peer));
             spare_nodes = replicas.saturating_sub(scan_quorum(env, &request).of(replicas) + down.len());
             nodes.extend(up);
         }

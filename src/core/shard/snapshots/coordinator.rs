@@ -308,7 +308,7 @@ impl Attempt {
             let shards = self.shard_counts.get(&peer).copied().unwrap_or(1);
             (0..shards).all(|shard| self.agreed.contains(&MemberShard { peer, shard }))
         };
-        view.others().chain([view.my_index()]).filter(move |peer| !has_agreed(*peer))
+        view.counted_others().chain([view.my_index()]).filter(move |peer| !has_agreed(*peer))
     }
 
     fn fail(&mut self, env: &mut ShardEnv) {

@@ -1,6 +1,7 @@
 //! Tests of removed members: nodes that drained and left, and nodes that an administrator declared dead, possibly with
 //! data loss.
 
+use quorate_protocol::ring::{DownCause, HealingState, OutNode, OutStage, replan};
 use quorate_protocol::ring::{LayoutId, Roster};
 
 use super::node_join::delete_without_learner;
@@ -78,6 +79,29 @@ fn partition_is_recreated_after_accepted_loss_of_all_owners() {
         );
         cluster.put(3, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     }
+}
+
+/// Regression test: such a move needs the reports of all members, and waited forever for one that was written off.
+#[test]
+fn move_after_an_accepted_loss_needs_no_member_that_is_written_off() {
+    let mut cluster = three_owners_of(6);
+    cluster.crash_all(&[1, 2, 5]);
+    mark_removed(&mut cluster, &[1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
+    change_layout(&mut cluster, &[0, 3, 4]);
+    let set_stage = |cluster: &mut TestCluster, stage| {
+        let before = cluster.views[0].layout.clone();
+        let mut healing = HealingState::default();
+        healing.out.insert(NodeId::new(6), OutNode { stage, ..OutNode::new(0, 0, DownCause::Unreachable) });
+        let nodes = before.layout_nodes();
+        let layout = before.next_automatic(nodes.to_vec(), replan(&before, nodes), healing).unwrap();
+        (0..6).for_each(|at| apply_layout(cluster, at, &layout));
+    };
+    set_stage(&mut cluster, OutStage::Excused);
+    run_exchanges(&mut cluster);
+    assert!(!shard(&cluster, 3).moves().is_empty());
+    set_stage(&mut cluster, OutStage::WrittenOff);
+    finish_rebalance(&mut cluster);
+    assert_eq!(owners(&cluster, 3, PartitionId::new(0)), [0, 3, 4]);
 }
 
 /// A node that cannot reach the current owners and knows only removed ones must not create a second, empty instance of

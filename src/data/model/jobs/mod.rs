@@ -37,7 +37,7 @@ pub enum JobOwners {
     ThisNode,
     /// The owners of a partition.
     Partition(PartitionId),
-    /// All members.
+    /// All members that are not out. An out node can be alive and yet unable to serve.
     Members,
 }
 
@@ -49,7 +49,9 @@ impl JobOwners {
         match self {
             Self::ThisNode => Some(0),
             Self::Partition(partition) => view.layout.owners(partition).filter(is_live).position(is_me),
-            Self::Members => view.roster.members().iter().map(|member| member.id).filter(is_live).position(is_me),
+            Self::Members => {
+                view.counted_members().filter(|node| !view.layout.is_out(*node)).filter(is_live).position(is_me)
+            }
         }
     }
 }

@@ -68,7 +68,9 @@ async fn enable(level: FormatLevel, options: &ClientOptions) -> anyhow::Result<S
     let (all, first) = Members::discover(options).await?;
     let cluster = &all.metadata;
     first.close().await;
-    let mut members: Vec<_> = cluster.registry().members().collect();
+    // Such a node returns like one with a restored disk: it is refused until it is upgraded, and gossip prepares it.
+    let is_gone = |node| cluster.layout().is_written_off(node) && all.out.absent().contains(&node);
+    let mut members: Vec<_> = cluster.registry().members().filter(|member| !is_gone(member.id)).collect();
     members.sort_by_key(|member| &member.name);
 
     let checks = members.iter().map(async |member| {
