@@ -72,6 +72,9 @@ pub(crate) const TINY_BLOB_FILES_MAX: u64 = 16;
 /// Maximum time that the compactor saves up for the compaction of spans. It covers one purge in a few hundred small
 /// partitions.
 const SPAN_BUDGET_MAX: Duration = Duration::from_secs(12);
+/// The deleted bytes in the write-ahead log for which a nearly full disk flushes all memtables. A few small deletes must
+/// not leave a tiny file in every column family.
+const FULL_DISK_LOG_BYTES_MIN: u64 = 256 * 1024;
 /// Maximum number of base levels that one pass resizes. Each change makes RocksDB store the options of all column
 /// families.
 const RESIZES_PER_PASS: usize = 16;
@@ -389,7 +392,12 @@ impl<F: Fn() -> u64> Compactor<F> {
         let deleted = total.saturating_sub(std::mem::replace(&mut self.last_deleted, total));
         let log_bytes = wal_bytes(&self.database);
         self.logged_deleted = self.logged_deleted.saturating_add(deleted).min(log_bytes);
-        let worthwhile = (log_bytes / 3).max(self.database.tuning.write_buffer_bytes() / 16);
+        // The delete of a linearizable item logs its value once more, with the promise. A full disk would gain nothing.
+        let least = match self.disk_trigger() {
+            Some(Trigger::DiskFull) => FULL_DISK_LOG_BYTES_MIN,
+            _ => self.database.tuning.write_buffer_bytes() / 16,
+        };
+        let worthwhile = (log_bytes / 3).max(least);
         self.logged_deleted >= worthwhile && deleted <= self.logged_deleted / 100
     }
 

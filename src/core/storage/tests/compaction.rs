@@ -206,6 +206,24 @@ fn log_of_deleted_values_is_flushed_once_the_deletes_have_ended() {
     assert!(fixture.usage().stored() < MIB / 10, "{:?}", fixture.usage());
 }
 
+/// Regression test: the log kept the space that the deletes had freed, and the node went on rejecting writes.
+#[test]
+fn full_disk_flushes_even_a_short_log_of_deleted_values() {
+    for (free, is_flushed) in [(u64::MAX, false), (16 * MIB, true)] {
+        let mut fixture = Fixture::new(0, 0, 0);
+        let mut compactor = fixture.compactor(free);
+        fixture.write(0..8, |key| random_bytes(key, LARGE));
+        fixture.delete(0..8);
+        (0..2).for_each(|_| compactor.automatic_pass());
+        let log_bytes = || crate::sampling::wal_bytes(&fixture.store.database);
+        if is_flushed {
+            wait_for("the log files are deleted", || log_bytes() < MIB / 10);
+        } else {
+            assert!(log_bytes() > MIB / 2);
+        }
+    }
+}
+
 #[test]
 fn base_level_follows_the_number_of_partitions() {
     let fixture = Fixture::new(1, 3_000, 1_000);
