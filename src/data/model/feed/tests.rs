@@ -768,7 +768,8 @@ fn cursor_encoding_is_stable() {
 
 #[test]
 fn encoding_of_a_cursor_with_a_write_off_is_stable() {
-    const TEXT: &str = "";
+    const TEXT: &str = "AgGh6dp5AXTCqc7G04Cggy0DAQICAAAAAfjABwACAAAAAfjABwACAgIAAAAB-MAHAAIAAAAB\
+                        -MAHAAMCAgAAAAAAAgAAAAAAAAEDAgEDAb5aVBL7KrmC";
     let mut fixture = Fixture::started();
     fixture.write_off(3);
     fixture.run(3 * SECOND).unwrap();
