@@ -28,7 +28,12 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::IgnoreCopiedDisk, &[Checker::AckedWrites, Checker::Sessions], 200, 800),
     (SimBug::Shard(InjectedBug::BypassLatch), &[Checker::AckedWrites, Checker::Siblings], 5, 60),
     (SimBug::Shard(InjectedBug::KeepActorAfterRecordLoss), &[Checker::Siblings, Checker::AckedWrites], 22, 800),
-    (SimBug::Shard(InjectedBug::CountUncheckedCopy), &[Checker::AckedWrites, Checker::Sessions], 0, 400),
+    (
+        SimBug::Shard(InjectedBug::CountUncheckedCopy),
+        &[Checker::AckedWrites, Checker::Sessions, Checker::Siblings],
+        0,
+        60,
+    ),
     (SimBug::Shard(InjectedBug::VerifyBeforeFsync), &[Checker::Durability], 0, 60),
     (SimBug::ChecksumCorruptValue, &[Checker::Siblings], 25, 400),
     (SimBug::RetrySync, &[Checker::Durability], 5, 400),

@@ -5,8 +5,8 @@
 //!
 //! # Limitations
 //!
-//! Ordinary tables do lose writes together with a majority, so only runs without their clients have that fault. A run in
-//! which partitions move, a node is cloned or the cluster is upgraded has neither fault.
+//! Ordinary tables do lose writes together with a majority, so only runs without their clients have that fault. A run
+//! in which partitions move, a node is cloned or the cluster is upgraded has neither fault.
 
 use quorate_shard::VoteState;
 

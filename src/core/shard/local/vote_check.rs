@@ -65,8 +65,11 @@ impl ShardContext<'_> {
     /// Returns whether this node's copy of `partition` is unchecked, and the other owners can form a read quorum. If
     /// they cannot, a quorum already includes every owner that the check would compare.
     pub(crate) fn is_unchecked(&self, partition: PartitionId) -> bool {
+        if self.env.has_bug(InjectedBug::CountUncheckedCopy) {
+            return false;
+        }
         let check = &self.local.vote_check;
-        if !check.partitions.contains(&partition) || self.env.has_bug(InjectedBug::CountUncheckedCopy) {
+        if !check.partitions.contains(&partition) {
             return false;
         }
         let may_reply = |peer: &u16| {

@@ -135,8 +135,8 @@ impl ReadQuorum {
         Self { has_substitutes, ..self }
     }
 
-    /// Records that a replica's copy is unchecked. Its reply counts only once every owner has sent its copy. If the read
-    /// allows substitutes, it suffices that every owner has replied or failed.
+    /// Records that a replica's copy is unchecked. Its reply counts only once every owner has sent its copy. If the
+    /// read allows substitutes, it suffices that every owner has replied or failed.
     pub(crate) fn mark_unchecked(&mut self, slot: Slot) {
         self.unchecked.insert(slot);
     }

@@ -231,7 +231,7 @@ impl Scans {
             started_at: cx.now().instant,
             mode: range.mode,
             failed: SlotSet::default(),
-            unchecked: local_slot.filter(|_| cx.is_unchecked(partition)).into_iter().collect(),
+            unchecked: if cx.is_unchecked(partition) { local_slot.into_iter().collect() } else { SlotSet::default() },
             replies: Vec::new(),
             listed: BTreeMap::new(),
             omitted: TombstoneSummary::default(),
