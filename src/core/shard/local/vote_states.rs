@@ -121,7 +121,10 @@ impl LocalState {
 
     /// Begins the second pass in `partition`, whose first pass has ended. Returns `false` if it has begun before.
     pub(super) fn begin_second_pass(&mut self, env: &ShardEnv, partition: PartitionId) -> bool {
-        if env.has_bug(InjectedBug::RecoverInOnePass) || env.has_bug(InjectedBug::RecoverFromOneOwner) {
+        if env.has_bug(InjectedBug::RecoverInOnePass) {
+            return false;
+        }
+        if env.has_bug(InjectedBug::RecoverFromOneOwner) {
             return false;
         }
         if self.votes.second_passes.contains_key(&partition) {

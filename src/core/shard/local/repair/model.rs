@@ -171,7 +171,7 @@ impl Model {
         }
         let peers = || state.iter().enumerate().filter(|(peer, _)| *peer != me);
         let mut repaired = ours.with(ours.condition, ours.has_write);
-        for (peer, &theirs) in peers().chain(peers().filter(|_| self.has_second_pass)) {
+        for (peer, &theirs) in peers().chain(peers()) {
             repaired = self.reply(me, repaired, peer, theirs).unwrap_or(repaired);
         }
         for (peer, &theirs) in peers() {

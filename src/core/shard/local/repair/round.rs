@@ -191,8 +191,11 @@ impl ShardContext<'_> {
 
     /// Continues a round whose replies suffice: with the second pass, and after that with the replacement.
     fn finish_pass(&mut self, key: &ItemKey) {
+        if self.env.has_bug(InjectedBug::RecoverInOnePass) {
+            return self.reread(key, Replacement::Sufficient);
+        }
         let round = &self.local.repairs.rounds[key];
-        if round.is_second_pass || self.env.has_bug(InjectedBug::RecoverInOnePass) {
+        if round.is_second_pass {
             return self.reread(key, Replacement::Sufficient);
         }
         let partition = round.sources.partition;
