@@ -186,8 +186,8 @@ impl Logs {
         self.check_count()
     }
 
-    /// Stops counting the members that are written off, and counts those again that have returned. `written_off` has the
-    /// time at which each went out, so that a member that has returned and died unnoticed is another loss.
+    /// Stops counting the members that are written off, and counts those again that have returned. `written_off` has
+    /// the time at which each went out, so that a member that has returned and died unnoticed is another loss.
     pub(super) fn set_written_off(&mut self, written_off: &BTreeMap<NodeId, u64>) -> Result<(), FeedError> {
         let is_member = |node: &NodeId| self.members.contains_key(node) && !self.removed.contains(node);
         self.written_off = written_off.keys().copied().filter(is_member).collect();
