@@ -72,8 +72,8 @@ pub(crate) const TINY_BLOB_FILES_MAX: u64 = 16;
 /// Maximum time that the compactor saves up for the compaction of spans. It covers one purge in a few hundred small
 /// partitions.
 const SPAN_BUDGET_MAX: Duration = Duration::from_secs(12);
-/// The deleted bytes in the write-ahead log for which a nearly full disk flushes all memtables. A few small deletes must
-/// not leave a tiny file in every column family.
+/// The deleted bytes in the write-ahead log for which a nearly full disk flushes all memtables. A few small deletes
+/// must not leave a tiny file in every column family.
 const FULL_DISK_LOG_BYTES_MIN: u64 = 256 * 1024;
 /// Maximum number of base levels that one pass resizes. Each change makes RocksDB store the options of all column
 /// families.
