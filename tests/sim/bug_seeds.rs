@@ -28,6 +28,12 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::IgnoreCopiedDisk, &[Checker::AckedWrites, Checker::Sessions], 200, 800),
     (SimBug::Shard(InjectedBug::BypassLatch), &[Checker::AckedWrites, Checker::Siblings], 5, 60),
     (SimBug::Shard(InjectedBug::KeepActorAfterRecordLoss), &[Checker::Siblings, Checker::AckedWrites], 22, 800),
+    (
+        SimBug::Shard(InjectedBug::CountUncheckedCopy),
+        &[Checker::AckedWrites, Checker::Sessions, Checker::Siblings],
+        0,
+        60,
+    ),
     (SimBug::Shard(InjectedBug::VerifyBeforeFsync), &[Checker::Durability], 0, 60),
     (SimBug::ChecksumCorruptValue, &[Checker::Siblings], 25, 400),
     (SimBug::RetrySync, &[Checker::Durability], 5, 400),
@@ -313,6 +319,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          a fallback must write one item for two owners in turn, which none of 4,000 seeds does",
     ),
     (
+        SimBug::Shard(InjectedBug::KeepActorAfterIsolation),
+        "`i1_resumed_process_repeats_no_dot_once_all_links_have_broken`: \
+         the simulator never restores the memory of a process",
+    ),
+    (
         SimBug::AcceptUnknownEpochs,
         "`rollback_is_detected_after_any_number_of_isolated_restarts`: a lost disk is detected by its missing state \
          and a copied one by its directory identity, and the simulator never restores a volume snapshot",
@@ -333,6 +344,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          as for `ReadIgnoresPromise`",
     ),
     (
+        SimBug::Feed(FeedBug::WriteOffIsNoLoss),
+        "`i33_each_write_off_is_one_loss`: \
+         a watch must stay stopped until a node is written off, and the two other logs of a write must be lost",
+    ),
+    (
         SimBug::Shard(InjectedBug::SkipLostItem),
         "`i39_lost_item_stops_no_move_or_purge_and_is_never_absent`: \
          the simulator moves no partition after a majority has lost data",
@@ -341,6 +357,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::TrustUnconfirmedOwner),
         "`recovery_waits_for_an_owner_whose_disk_is_unconfirmed`: \
          the simulator never restores a volume snapshot that peers can detect",
+    ),
+    (
+        SimBug::Shard(InjectedBug::RecoverInOnePass),
+        "`i17_vote_for_a_proposal_that_its_proposer_loses_comes_back`: \
+         a voter must lose its data and exchange with one owner while the `Accept` is on its way there",
     ),
     (
         SimBug::Shard(InjectedBug::RecoverFromLaterEpoch),

@@ -97,6 +97,7 @@ use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, Kind, ReplicaHealth, Request};
+use rand_core::SeedableRng;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::dispatch::{Dispatcher, TurnInput};
@@ -335,13 +336,13 @@ impl Shard {
     #[must_use]
     pub fn replica_health(&self) -> ReplicaHealth {
         let sets = |id| self.replica_config(id).replica_sets().map(|set| set.owners().to_vec()).collect();
-        let without_vote = self.partitions_in(VoteState::Unchecked).chain(self.partitions_in(VoteState::Lost));
+        let recovering = self.local.unchecked_partitions().chain(self.partitions_in(VoteState::Lost));
         let mut health = ReplicaHealth {
             lost_items: self.lost_items().count() as u64,
             lost_partitions: self.local.repairs().lost_partitions().collect(),
             corrupt_partitions: self.unreadable_partitions(),
             majority_losses: self.partitions_in(VoteState::MajorityLost).collect(),
-            recovering_partitions: self.unverified_partitions().chain(without_vote).collect(),
+            recovering_partitions: self.unverified_partitions().chain(recovering).collect(),
             moving_sets: self.moves().iter().map(|status| (status.partition, sets(status.partition))).collect(),
             is_stopping: false,
         };
@@ -468,9 +469,18 @@ impl Shard {
         self.handle_response(now, peer, error, storage);
     }
 
+    /// Replaces the seed of the shard's random numbers. The caller does so before it reports a link as up, because the
+    /// process may have been resumed from a snapshot of its memory, and would repeat them.
+    pub fn reseed(&mut self, seed: [u8; 32]) {
+        self.env.rng = SeedableRng::from_seed(seed);
+    }
+
     /// Handles the connection to `peer` going up or down. If it went down, the outstanding requests have an unknown
     /// outcome.
     pub fn handle_peer(&mut self, now: Now, peer: PeerIndex, up: bool, storage: &mut dyn Storage) {
+        if up && self.env.peers.take_all_broken() {
+            self.local.rotate_actors_after_isolation(&self.env);
+        }
         let was_up = self.env.peers.is_up(peer);
         self.env.peers.set_up(peer, up);
         // A broken link loses the frames in transit, even if the peer already counted as down.

@@ -15,6 +15,8 @@ pub enum InjectedBug {
     /// Deliberately violates I1 (dots are unique): a node keeps writing under the same version vector actor ID after it
     /// has lost a stored item of the partition.
     KeepActorAfterRecordLoss,
+    /// Violates I1 (dots are unique): a node keeps its actors although all of its links have broken.
+    KeepActorAfterIsolation,
     /// Deliberately violates I14 (digests match records): a scrub ignores records that do not match their index rows.
     TrustDigestIndex,
     /// A write without a context replaces only the versions in the coordinator's copy, instead of those in a read
@@ -205,6 +207,8 @@ pub enum InjectedBug {
     IgnoreMajorityLoss,
     /// Violates I17 (votes are durable): an owner whose disk may yet turn out to be rolled back counts as intact.
     TrustUnconfirmedOwner,
+    /// Violates I17 (votes are durable): a replica that has lost a vote reads each other owner only once.
+    RecoverInOnePass,
     /// Violates I38 (repair does no harm): an unreadable copy is replaced although too few other copies are intact.
     TrustIncompleteRepair,
     /// Violates I38 (repair does no harm): a replica gives up unreadable key ranges without asking the other owners.
@@ -215,6 +219,8 @@ pub enum InjectedBug {
     HideDamageFromStopCheck,
     /// Violates I17 (votes are durable): a replica votes after an unclean start without any exchange.
     VoteAfterUncleanStart,
+    /// Violates I4 (unknown is not absent): a copy counts toward R after an unclean start without any exchange.
+    CountUncheckedCopy,
     /// Violates I18 (conditional writes are exactly-once): a proposer ignores the receipts of earlier rounds.
     OmitCallerReceipts,
     /// Violates I18 (conditional writes are exactly-once): a repeat whose condition fails leaves no receipt.

@@ -153,6 +153,7 @@ impl LocalState {
             disk_level: DiskLevel::default(),
             disk_space: DiskSpace::default(),
         };
+        local.vote_check.partitions.extend(local.votes.partitions(VoteState::Unchecked));
         if env.config.accept_loss {
             local.clear_vote_state(VoteState::Lost);
             local.clear_vote_state(VoteState::MajorityLost);
@@ -307,6 +308,7 @@ impl LocalState {
         self.rotate_actors(partition);
         self.readiness.drop_partition(partition);
         self.votes.remove_partition(partition);
+        self.vote_check.partitions.remove(&partition);
         // An exchange with a removed owner may still complete, and must not count for a copy that no longer exists.
         self.cancel_exchanges(partition);
         self.items.dirty_partitions.remove(&partition);
@@ -319,6 +321,7 @@ impl LocalState {
         self.rotate_actors_after_move(env, partition);
         // A corrupt or unverified copy must be compared with all of the new owners.
         self.repairs.abandon_rounds(|other| other == partition);
+        self.votes.second_passes.remove(&partition);
         self.readiness.change_owners(partition, env.remaining_owners(partition));
     }
 
@@ -336,6 +339,16 @@ impl LocalState {
             return;
         }
         self.rotate_actors(partition);
+    }
+
+    /// Switches to new actors in all partitions, after all links have broken. The process may have been resumed from a
+    /// snapshot of its memory, and would issue the dots since that snapshot again: I1 (dots are unique).
+    pub(crate) fn rotate_actors_after_isolation(&mut self, env: &ShardEnv) {
+        if env.has_bug(InjectedBug::KeepActorAfterIsolation) {
+            return;
+        }
+        self.issuers.clear();
+        self.proposers.clear();
     }
 
     /// Makes future writes to `partition` use new actor IDs in version vectors, by discarding its dot generators.

@@ -72,7 +72,7 @@ impl EmptyPartitions {
         let mut nodes = vec![env.view.my_index()];
         let mut spare_nodes = 0;
         if request.use_quorum {
-            let (up, down): (Vec<_>, Vec<_>) = env.view.others().partition(|peer| env.peers.is_up(*peer));
+            let (up, down): (Vec<_>, Vec<_>) = env.view.counted_others().partition(|peer| env.peers.is_up(*peer));
             spare_nodes = replicas.saturating_sub(scan_quorum(env, &request).of(replicas) + down.len());
             nodes.extend(up);
         }
@@ -197,7 +197,9 @@ fn empty_copies(cx: &ShardContext<'_>, table: &TableName, request: &ScanRequest)
         let mut sets = env.replica_config(partition).replica_sets();
         let owners = sets.next()?.owners();
         let is_stable_owner = sets.next().is_none() && owners.contains(&env.view.me) && env.owns(partition);
-        let is_complete = !env.is_catching_up(partition) && !cx.is_table_unverified(partition, table.as_bytes());
+        let is_complete = !env.is_catching_up(partition)
+            && !cx.is_table_unverified(partition, table.as_bytes())
+            && !cx.is_unchecked(partition);
         let required = u8::try_from(quorum.of(owners.len())).ok()?;
         let quorum = ScanQuorum { config: env.config_id(partition), required };
         (is_stable_owner && is_complete && cx.lacks_table(partition, table)).then_some((quorum, partition))
