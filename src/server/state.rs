@@ -304,7 +304,7 @@ impl NodeShared {
         // Older nodes must be disconnected before any thread can use a new format.
         self.format_gate.set_formats(metadata.formats());
         // The policy comes next, because administrators read the metadata to confirm that a revocation is in effect.
-        self.access.set_policy(metadata.access());
+        self.access.merge_policy(metadata.access());
         self.quotas.set_quotas(metadata.access().quotas());
         *self.metadata.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(metadata));
     }

@@ -18,9 +18,10 @@ use quorate_protocol::wire::{
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
-use crate::access_web::{http_client, s3_client};
+use crate::access_web::{add_token, http_client, s3_client};
 use crate::formats::call;
 use crate::rebalance::change;
+use crate::resource_faults::{load_shim, set_rule};
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, random_bytes};
 use crate::support::raw_frames::put_request;
 use crate::support::{
@@ -458,6 +459,28 @@ fn grants_survive_restart() {
     assert_eq!(lists(&cluster), before);
     as_carol(&cluster, "put k v --table carts").expect_code(0);
     as_carol(&cluster, "get k --table payroll").expect_code(DENIED);
+}
+
+/// The first revocation leaves the control loop waiting for the disk, so the second stays in its queue.
+#[test]
+#[ignore = "system"]
+fn node_with_a_hung_disk_enforces_revocations() {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    load_shim(&mut cluster);
+    cluster.launch();
+    cluster.access("grant shop read table:carts").expect_code(0);
+    let [id, token] = add_token(&cluster, "shop");
+    let client = cluster.http(2).with_token(Some(&token));
+    client.get("/v1/kv/carts/a").expect(404);
+    set_rule(&cluster, 2, Some("hang fsync /n3/"));
+    for (line, status) in [("revoke shop table:carts".to_owned(), 403), (format!("token revoke {id}"), 401)] {
+        cluster.access(&format!("{line} {TIMEOUT}")).expect_code(5).expect_stderr(&["n3 has not confirmed"]);
+        wait_for("the node enforces the revocation", || {
+            let response = client.get("/v1/kv/carts/a");
+            if response.status == status { Ok(()) } else { Err(response.to_string()) }
+        });
+    }
+    set_rule(&cluster, 2, None);
 }
 
 #[test]

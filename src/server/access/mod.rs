@@ -52,10 +52,16 @@ impl AccessControl {
         self.current.read().unwrap_or_else(PoisonError::into_inner).0.clone()
     }
 
-    /// Puts a policy into effect on all threads. The caller must have persisted it.
-    pub(crate) fn set_policy(&self, policy: &AccessPolicy) {
-        let next = (Arc::new(policy.clone()), Arc::new(GrantIndex::new(policy)));
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = next;
+    /// Merges `policy` into the policy in effect on all threads. This node or another member must have persisted it.
+    /// Only the control thread calls this.
+    pub(crate) fn merge_policy(&self, policy: &AccessPolicy) {
+        let current = self.policy();
+        let merged = AccessPolicy::clone(&current).join(policy.clone());
+        if merged == *current {
+            return;
+        }
+        let index = Arc::new(GrantIndex::new(&merged));
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = (Arc::new(merged), index);
         self.version.store(NEXT_VERSION.fetch_add(1, Ordering::Relaxed), Ordering::Release);
     }
 

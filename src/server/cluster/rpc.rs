@@ -114,6 +114,16 @@ impl ControlContext {
             .expect("credentials are validated for TLS when they are loaded");
         client_config(crypto, ConnectionPurpose::Control)
     }
+
+    /// Enforces the access policy in a member's metadata at once. The command that merges the metadata waits for the
+    /// disk, and a node whose disk hangs still serves clients through the other owners.
+    pub(crate) fn enforce_policy_of(&self, theirs: &ClusterMetadata) {
+        let Some(ours) = self.shared.metadata() else { return };
+        if theirs.layout().parameters().is_same_ring(ours.layout().parameters()) && theirs.access() != ours.access() {
+            crate::node::revocation::enforce(theirs.access(), &self.credentials);
+            self.shared.access.merge_policy(theirs.access());
+        }
+    }
 }
 
 impl SessionHandler for ControlContext {
@@ -236,6 +246,7 @@ impl ControlHandler {
             Some(Kind::Inspect) => self.handle_inspect(peer, frame, responder).map(|()| None),
             Some(Kind::Metadata) if peer.node().is_some() && !frame.body.is_empty() => {
                 let metadata = ClusterMetadata::from_record(&frame.body).map_err(bad_input)?;
+                self.0.enforce_policy_of(&metadata);
                 let command = |reply_tx| ControlCommand::Metadata(Box::new(metadata), Some(reply_tx));
                 self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata)));
                 Ok(None)
@@ -690,6 +701,7 @@ impl LinkOwner for ControlLink {
             match ClusterMetadata::from_record(&frame.body) {
                 // Dropping the command on a full queue is safe, because gossip detects the mismatch again.
                 Ok(metadata) => {
+                    self.cx.enforce_policy_of(&metadata);
                     drop(self.cx.commands.try_send(ControlCommand::MetadataReply(self.node, Box::new(metadata))));
                 }
                 Err(error) => tracing::warn!(member = %self.node, %error, "received invalid cluster metadata"),

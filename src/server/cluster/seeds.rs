@@ -131,5 +131,6 @@ async fn exchange_metadata(
     cx.accept_policy.authorizer.authorize_hello(client.peer().identity(), client.peer().hello(), seed)?;
     let reply = client.call(Kind::Metadata, ours.to_record().into(), HANDSHAKE_TIMEOUT).await?;
     let theirs = ClusterMetadata::from_record(&reply.body)?;
+    cx.enforce_policy_of(&theirs);
     Ok(cx.commands.try_send(ControlCommand::Metadata(Box::new(theirs), None))?)
 }

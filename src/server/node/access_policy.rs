@@ -1,8 +1,8 @@
 //! Changes to the access policy, and its synchronization after a start.
 //!
-//! The policy is part of the cluster metadata, so it is persisted before use and gossip repairs any difference. A node
-//! that starts does not wait for gossip: it exchanges metadata with each member that it reaches, until it has the
-//! policies of a majority.
+//! The policy is part of the cluster metadata, so gossip repairs any difference. A node enforces an administrator's
+//! change once it has persisted it, and another member's policy as soon as it arrives. A node that starts does not wait
+//! for gossip: it exchanges metadata with each member that it reaches, until it has the policies of a majority.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -33,7 +33,7 @@ pub(super) fn load_serials(store: &Store, credentials: &ReloadableCredentials) -
 }
 
 /// Rejects the certificates that `policy` revokes, and closes their sessions.
-pub(super) fn enforce(policy: &AccessPolicy, credentials: &ReloadableCredentials) {
+pub(crate) fn enforce(policy: &AccessPolicy, credentials: &ReloadableCredentials) {
     credentials.revoke(&RevocationSet::from_policy(policy.revoked_certificates()));
 }
 
