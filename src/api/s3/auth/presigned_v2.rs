@@ -4,8 +4,9 @@
 //! objects.
 //!
 //! The string to sign has decoded values and no escapes, so several requests can share one. Only the request in which
-//! no value looks like a further parameter is accepted. The other parts are unambiguous: a header cannot contain a
-//! newline, and the path is signed as it was sent, without a question mark.
+//! no value looks like a further parameter is accepted. A `response-*` value may be a user's text, such as a file name,
+//! so no parameter that could have been split off it may select another version or operation. The other parts are
+//! unambiguous: a header cannot contain a newline, and the path is signed as it was sent, without a question mark.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue};
@@ -76,7 +77,21 @@ pub(super) fn verify(
             "in signature version 2, {name} cannot contain & followed by the name of a parameter; use version 4"
         ));
     }
+    if let Some(name) = selector_after_response_header(query) {
+        return Err(s3_error!(
+            InvalidRequest,
+            "signature version 2 cannot combine {name} with a response-* parameter, whose value could contain it; \
+             presign the URL with version 4, which is signature_version=\"s3v4\" in boto3"
+        ));
+    }
     Ok((key_id, principal))
+}
+
+/// Returns a parameter that is signed like the end of a `response-*` value, and does more than set a header.
+fn selector_after_response_header(query: &Query) -> Option<&'static str> {
+    let sets_header = |name: &&str| name.starts_with("response-");
+    let signed = SIGNED_SUBRESOURCES.into_iter().filter(|name| query.contains(name));
+    signed.skip_while(|name| !sets_header(name)).find(|name| !sets_header(name))
 }
 
 /// Returns whether the end of `value` is signed like parameters of their own.

@@ -286,19 +286,18 @@ async fn version_2_url_is_refused_if_its_signed_parts_are_rearranged() {
         send(&s3, "PUT", path, "").await;
     }
     let signer = Signer::at(wall_clock().as_millis() / 1_000);
-    let query = "response-cache-control=a%26b&response-content-type=text/plain&versionId=null";
+    let query = "response-cache-control=a%26b&response-content-type=text/plain";
     let get =
         signer.presign_v2("GET", &format!("/photos/a?{query}"), &format!("/photos/a?{}", query.replace("%26", "&")));
-    let tags = signer.presign_v2("GET", "/photos/a?response-expires=0&tagging", "/photos/a?response-expires=0&tagging");
+    let tags = signer.presign_v2("GET", "/photos/a?tagging&versionId=null", "/photos/a?tagging&versionId=null");
     let copy =
         signer.presign_v2("PUT", "/photos/b?x-amz-copy-source=photos/a", "x-amz-copy-source:photos/a\n/photos/b");
     for (request, old, new) in [
         (&get, "&response-", "%26response-"),
-        (&get, "&versionId", "%26versionId"),
         (&get, "type=", "type%3D"),
         (&get, "a?", "a%3F"),
-        (&get, "&versionId", "&response-content-type=text/html&versionId"),
-        (&tags, "&tagging", "%26tagging"),
+        (&get, "/plain", "/plain&response-content-type=text/html"),
+        (&tags, "&versionId", "%26versionId"),
         (&copy, "photos/a&", "photos/a%20&"),
         (&copy, "photos/a&", "photos/a%0A&"),
     ] {
@@ -306,6 +305,20 @@ async fn version_2_url_is_refused_if_its_signed_parts_are_rearranged() {
         let mut changed = request.clone();
         *changed.uri_mut() = request.uri().to_string().replace(old, new).parse().unwrap();
         assert!(matches!(route(&s3, changed).await.status().as_u16(), 400 | 403), "{new}");
+    }
+}
+
+/// Regression test: a file named `a&versionId=null` gave its downloader an older version of the object.
+#[tokio::test]
+async fn version_2_url_is_refused_if_a_selector_is_split_off_a_response_header() {
+    let (_, s3) = open();
+    for path in ["/photos", "/photos/a"] {
+        send(&s3, "PUT", path, "").await;
+    }
+    let signer = Signer::at(wall_clock().as_millis() / 1_000);
+    for selector in ["versionId=null", "tagging", "uploadId=1"] {
+        let target = format!("/photos/a?response-content-disposition=a&{selector}");
+        assert_refused(&s3, signer.presign_v2("GET", &target, &target), "cannot combine").await;
     }
 }
 
