@@ -9,14 +9,17 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::checksum_combine;
-use quorate_model::objects::{ChecksumMode, ChecksumType, ListedPart, ObjectDigest, PartSelection};
+use quorate_model::objects::{
+    ChecksumMode, ChecksumType, EarlierAttempt, ListedPart, ObjectDigest, ObjectError, ObjectInfo, PartSelection,
+    VersionId,
+};
 
 use super::{find_upload, parse_id, part_number, requested_id};
 use crate::checksum::{
     ALGORITHMS, BodyHasher, CRC_ALGORITHMS, Checksum, ExpectedChecksums, TYPE_HEADER, checksum_header, multipart_etag,
     parse_type, type_name,
 };
-use crate::error::{S3Result, no_such_upload, s3_error, to_upload_error};
+use crate::error::{S3Result, no_such_upload, s3_error, to_s3_error};
 use crate::objects::{set_version, write_condition};
 use crate::request::S3Request;
 use crate::xml::{XmlElement, malformed};
@@ -61,14 +64,29 @@ pub(crate) async fn complete(request: &S3Request) -> S3Result<Response> {
     let objects = request.objects();
     let condition = write_condition(&request.headers)?;
     let completion = objects.complete(upload, &condition, &selected, |parts| digest(parts).map_err(io::Error::other));
-    let stored = Box::pin(completion).await.map_err(to_upload_error(id))?;
-    let checksum = Checksum::of(&stored.labels);
+    let respond = |stored: &ObjectInfo| response(request, &stored.etag, Checksum::of(&stored.labels), stored.version);
+    match Box::pin(completion).await {
+        Err(ObjectError::NoSuchUpload) => {}
+        completed => return Ok(respond(&completed.map_err(to_s3_error)?)),
+    }
+    match objects.cancel(request.bucket(), request.key()).await.map_err(to_s3_error)? {
+        EarlierAttempt::None => Err(no_such_upload(id)),
+        EarlierAttempt::Stored(stored) => Ok(respond(&stored)),
+        // That attempt has verified the ETags that the request lists.
+        EarlierAttempt::Replaced => {
+            let etag = multipart_etag(selected.iter().map(|part| part.etag.as_deref().unwrap_or_default()));
+            Ok(response(request, &etag, None, None))
+        }
+    }
+}
+
+fn response(request: &S3Request, etag: &str, checksum: Option<Checksum<'_>>, version: Option<VersionId>) -> Response {
     let mut xml = XmlWriter::new("CompleteMultipartUploadResult");
     xml.text("Bucket", request.bucket().as_str());
-    xml.checksum(checksum).optional("ChecksumType", checksum.map(Checksum::type_name)).etag(&stored.etag);
+    xml.checksum(checksum).optional("ChecksumType", checksum.map(Checksum::type_name)).etag(etag);
     let mut response = xml.text("Key", request.key().as_str()).text("Location", &request.object_url()).respond();
-    set_version(response.headers_mut(), stored.version);
-    Ok(response)
+    set_version(response.headers_mut(), version);
+    response
 }
 
 fn parse_part(element: XmlElement) -> S3Result<(PartSelection, DeclaredChecksums)> {

@@ -4,8 +4,8 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
 use quorate_model::objects::{
-    Announcement, BucketName, EarlyResponse, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels,
-    ObjectName, VersionId, Versioning,
+    Announcement, BucketName, EarlierAttempt, EarlyResponse, Object, ObjectCondition, ObjectError, ObjectInfo,
+    ObjectLabels, ObjectName, VersionId, Versioning,
 };
 
 use super::conditions::check_copy_source;
@@ -16,7 +16,7 @@ use crate::address::{bucket_name, object_name};
 use crate::buckets::{acl, versioning};
 use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
 use crate::encryption;
-use crate::error::{S3Result, invalid_argument, no_such_key, s3_error, to_s3_error};
+use crate::error::{S3Error, S3Result, invalid_argument, no_such_key, s3_error, to_s3_error};
 use crate::keep_alive::PREPARE_DELAY;
 use crate::query::url_decode;
 use crate::request::{S3Request, header_text};
@@ -82,11 +82,10 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let names = CopySource::parse(&request.headers)?;
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
     acl::check_new_object(request).await?;
-    let source = open_copy_source(request).await;
-    if source.as_ref().is_err_and(|error| error.status.is_client_error()) {
-        request.objects().cancel(request.bucket(), request.key()).await.map_err(to_s3_error)?;
-    }
-    let source = source?;
+    let source = match open_copy_source(request).await {
+        Err(error) if error.status.is_client_error() => return end_without_source(request, &names, error).await,
+        opened => opened?,
+    };
     let source_version = source.info().version;
     // A copy of a chosen version onto its own key makes it current again, whatever has been written since.
     let is_same_object = target == (&names.bucket, &names.key)
@@ -144,10 +143,27 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
             "another attempt of this request has copied another version; retry the request"
         ));
     }
+    Ok(copy_response(&stored, source_version))
+}
+
+/// Ends a copy whose source is missing or fails a condition. It may have changed after an earlier attempt copied it.
+async fn end_without_source(request: &S3Request, source: &CopySource, error: S3Error) -> S3Result<Response> {
+    match request.objects().cancel(request.bucket(), request.key()).await.map_err(to_s3_error)? {
+        EarlierAttempt::None => Err(error),
+        EarlierAttempt::Stored(stored) => Ok(copy_response(&stored, source.version)),
+        // A success needs the ETag of the copy.
+        EarlierAttempt::Replaced => Err(s3_error!(
+            InternalError,
+            "an earlier attempt of this request has stored the object; both it and its source have changed since"
+        )),
+    }
+}
+
+fn copy_response(stored: &ObjectInfo, source_version: Option<VersionId>) -> Response {
     let checksum = Checksum::of(&stored.labels);
     let mut xml = XmlWriter::without_namespace("CopyObjectResult");
     xml.checksum(checksum).optional("ChecksumType", checksum.map(Checksum::type_name));
     let mut response = xml.etag(&stored.etag).time("LastModified", stored.modified).respond();
     response.headers_mut().extend(version_headers(stored.version, source_version));
-    Ok(response)
+    response
 }

@@ -153,6 +153,52 @@ async fn late_copy_changes_nothing_after_its_source_was_not_found() {
 }
 
 #[tokio::test]
+async fn retry_of_a_successful_copy_does_not_report_that_its_source_has_changed() {
+    for (method, status) in [("DELETE", 204), ("PUT", 200)] {
+        let (_, s3) = open();
+        send(&s3, "PUT", "/photos", "").await;
+        let source = send(&s3, "PUT", "/photos/dog", "old").await;
+        let copy = async |retry| {
+            let headers = [
+                ("amz-sdk-invocation-id", "b1946ac9"),
+                ("amz-sdk-request", retry),
+                ("x-amz-copy-source", "/photos/dog"),
+                ("x-amz-copy-source-if-match", source.headers()["etag"].to_str().unwrap()),
+            ];
+            send_with_headers(&s3, "PUT", "/photos/cat", "", &headers).await
+        };
+        let first = copy("attempt=1").await;
+        assert_eq!(send(&s3, method, "/photos/dog", "").await.status(), status);
+        assert_eq!(copy("attempt=2").await.body(), first.body());
+        send(&s3, "PUT", "/photos/cat", "new").await;
+        let unknown_etag = copy("attempt=3").await;
+        assert!(unknown_etag.status() == 500 && unknown_etag.body().contains("has stored"), "{unknown_etag:?}");
+    }
+}
+
+#[tokio::test]
+async fn retry_of_a_successful_completion_succeeds_after_its_object_was_replaced() {
+    let (_, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    let created = send(&s3, "POST", "/photos/cat?uploads", "").await;
+    let target = format!("/photos/cat?uploadId={}", element(&created, "UploadId"));
+    let part = send(&s3, "PUT", &format!("{target}&partNumber=1"), "old").await;
+    let etag = part.headers()["etag"].to_str().unwrap();
+    let parts = format!(
+        "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
+    );
+    let complete = async |id, retry| {
+        let headers = [("amz-sdk-invocation-id", id), ("amz-sdk-request", retry)];
+        send_with_headers(&s3, "POST", &target, &parts, &headers).await
+    };
+    let first = complete("b1946ac9", "attempt=1").await;
+    send(&s3, "PUT", "/photos/cat", "new").await;
+    assert_eq!(element(&complete("b1946ac9", "attempt=2").await, "ETag"), element(&first, "ETag"));
+    assert_eq!(complete("another", "attempt=2").await.status(), 404);
+    assert_eq!(send(&s3, "GET", "/photos/cat", "").await.body(), "new");
+}
+
+#[tokio::test]
 async fn retried_copy_does_not_name_a_source_version_that_was_not_copied() {
     let (_, s3) = open();
     send(&s3, "PUT", "/photos", "").await;

@@ -11,7 +11,8 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use quorate_frontend::{NodeItemStore, StorageMeter, StorageReservation};
 use quorate_model::objects::{
-    Deletion, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectStore, VersionId, manifest_bytes,
+    Deletion, EarlierAttempt, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectStore, VersionId,
+    manifest_bytes,
 };
 use quorate_protocol::wire::{Failure, FailureCode};
 
@@ -72,8 +73,8 @@ async fn refuse_upload(request: &S3Request, failure: Failure) -> S3Error {
         return quota_error(failure);
     }
     match request.objects().cancel(request.bucket(), request.key()).await {
-        Ok(false) => quota_error(failure),
-        Ok(true) => {
+        Ok(EarlierAttempt::None) => quota_error(failure),
+        Ok(EarlierAttempt::Stored(_) | EarlierAttempt::Replaced) => {
             s3_error!(InternalError, "an earlier attempt of this request has stored the object; {}", failure.message)
         }
         Err(error) => to_s3_error(error),

@@ -275,12 +275,6 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
     }
 
-    /// Ends a request that has failed before it could change an object, so that no late attempt changes it.
-    /// Returns whether an earlier attempt has done so.
-    pub async fn cancel(&self, bucket: &BucketName, name: &ObjectName) -> Result<bool, StoreError<I>> {
-        Ok(self.target(manifest_address(bucket, name)).resolve().await?.is_some())
-    }
-
     /// Replaces an object's manifest with a new one, or deletes it, if the condition holds.
     ///
     /// Fails with `NoSuchUpload` if the upload of the new manifest was abandoned or is already committed.

@@ -21,6 +21,8 @@ use quorate_protocol::types::{Address, Hlc, WriteId};
 use quorate_protocol::wire::{GetReply, UpdateRequest};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::names::{BucketName, ObjectName};
+use super::read::{ObjectInfo, manifest_address};
 use super::store::{ObjectStore, StoreError, write_error};
 use crate::item_store::Attempt;
 use crate::registers::{self, RegisterStore};
@@ -45,6 +47,17 @@ impl Invocation {
     pub fn scoped(self, scope: &[u8]) -> Self {
         Self { caller: xxh3_64_with_seed(scope, self.caller), ..self }
     }
+}
+
+/// The effect of the other attempts of a put, copy or completion that was [canceled](ObjectStore::cancel).
+#[derive(Debug)]
+pub enum EarlierAttempt {
+    /// No attempt has stored the object, and none will.
+    None,
+    /// An attempt has stored this object.
+    Stored(Box<ObjectInfo>),
+    /// An attempt has stored an object that has since been replaced or deleted.
+    Replaced,
 }
 
 /// The result of a write to a [`Target`].
@@ -80,6 +93,14 @@ impl<I: RegisterStore> ObjectStore<I> {
     #[must_use]
     pub fn with_invocation(self, invocation: Option<Invocation>) -> Self {
         Self { invocation, ..self }
+    }
+
+    /// Ends a request that has failed before it could store an object, so that no late attempt stores it.
+    pub async fn cancel(&self, bucket: &BucketName, name: &ObjectName) -> Result<EarlierAttempt, StoreError<I>> {
+        let resolved = self.target(manifest_address(bucket, name)).resolve().await?;
+        let Some(revision) = resolved else { return Ok(EarlierAttempt::None) };
+        let stored = self.find_committed((bucket, name), revision).await?;
+        Ok(stored.map_or(EarlierAttempt::Replaced, |info| EarlierAttempt::Stored(Box::new(info))))
     }
 
     pub(super) const fn target(&self, address: Address) -> Target<'_, I> {

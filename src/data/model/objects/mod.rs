@@ -71,7 +71,7 @@ pub use commit::{Deletion, ObjectCondition};
 pub use error::ObjectError;
 pub use extent::{CHUNK_BYTES, ChunkSlice, Extent, OBJECT_BYTES_MAX};
 pub use gc::{GcCursor, GcStats};
-pub use invocation::Invocation;
+pub use invocation::{EarlierAttempt, Invocation};
 pub use jobs::{ObjectJobEvent, ObjectJobHost, ObjectJobs};
 pub use known_items::{UnknownItem, require_known};
 pub use listing::{BucketUsage, ListOptions, ObjectListing};
