@@ -46,10 +46,11 @@ pub(crate) fn parse_invocation(
     }
     let id = headers.get("amz-sdk-invocation-id").filter(|id| !id.is_empty())?;
     let retry = headers.get("amz-sdk-request").and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let attempt =
-        if retry.split(';').any(|field| field.trim() == "attempt=1") { Attempt::First } else { Attempt::Repeat };
+    let has_field = |wanted| retry.split(';').any(|field| field.trim() == wanted);
+    let attempt = if has_field("attempt=1") { Attempt::First } else { Attempt::Repeat };
     let parts = [signature.key_id().as_bytes(), id.as_bytes(), operation.name().as_bytes(), payload.as_bytes()];
-    Some(Invocation::new(&parts, signature.signed_at()?, attempt))
+    let invocation = Invocation::new(&parts, signature.signed_at()?, attempt);
+    Some(if has_field("max=1") { invocation.without_retries() } else { invocation })
 }
 
 impl From<SignatureError> for RequestError {

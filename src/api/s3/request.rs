@@ -12,6 +12,7 @@ use quorate_config::server::ListenerTls;
 use quorate_frontend::{NodeItemStore, StorageMeter};
 use quorate_model::item_store::Attempt;
 use quorate_model::objects::{BucketName, Invocation, ObjectName, ObjectStore};
+use quorate_protocol::types::WallTime;
 
 use crate::address::{AddressingStyle, S3Address};
 use crate::auth::{S3Caller, Trailers};
@@ -57,12 +58,19 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Optio
 }
 
 /// Identifies a signed request by the headers with which the AWS SDKs describe their retries. `operation` is its name.
-pub(super) fn parse_invocation(caller: &S3Caller, operation: &str, headers: &HeaderMap) -> Option<Invocation> {
+pub(super) fn parse_invocation(
+    caller: &S3Caller,
+    operation: &str,
+    headers: &HeaderMap,
+    signed_at: Option<WallTime>,
+) -> Option<Invocation> {
     let id = header_text(headers, "amz-sdk-invocation-id")?;
     let retry = header_text(headers, "amz-sdk-request").unwrap_or_default();
-    let attempt =
-        if retry.split(';').any(|field| field.trim() == "attempt=1") { Attempt::First } else { Attempt::Repeat };
-    Some(Invocation::new(caller.key_id()?, id.as_bytes(), attempt).scoped(operation.as_bytes()))
+    let has_field = |wanted| retry.split(';').any(|field| field.trim() == wanted);
+    let attempt = if has_field("attempt=1") { Attempt::First } else { Attempt::Repeat };
+    let invocation = Invocation::new(caller.key_id()?, id.as_bytes(), attempt).scoped(operation.as_bytes());
+    // The only attempt of a request is no duplicate, however late it is.
+    Some(invocation.with_signature_time(signed_at.filter(|_| !has_field("max=1"))))
 }
 
 impl S3Request {

@@ -242,7 +242,7 @@ impl S3Service {
         let shared = self.shared.clone();
         let headers = signed.headers;
         let trailers = signed.trailers;
-        let invocation = parse_invocation(&caller, operation.name, &headers);
+        let invocation = parse_invocation(&caller, operation.name, &headers, signed.signed_at);
         let request = S3Request {
             shared,
             caller,

@@ -83,7 +83,14 @@ pub(crate) async fn verify_form(
             _ => query.insert(name.to_owned(), value.to_owned())?,
         }
     }
-    Ok(VerifiedRequest { signer, presigned, headers, body: limit_length(&policy, file), trailers: None })
+    Ok(VerifiedRequest {
+        signer,
+        presigned,
+        signed_at: None,
+        headers,
+        body: limit_length(&policy, file),
+        trailers: None,
+    })
 }
 
 /// Returns the headers that describe the endpoint. Refuses options outside the form, which the policy does not cover.

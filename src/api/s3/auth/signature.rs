@@ -19,6 +19,7 @@ use quorate_frontend::sigv4::{
     ALGORITHM, AwsService, ChunkVerifier, PRESIGNED_PARAMETERS, Signature, SignatureError, SignedContent, SignedRequest,
 };
 use quorate_pki::Role;
+use quorate_protocol::types::WallTime;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::aws_chunked::{self, Trailers};
@@ -43,6 +44,8 @@ pub(crate) struct VerifiedRequest {
     pub(crate) signer: Option<(String, Role)>,
     /// A hash that identifies the presigned URL or form of the request, if it has one.
     pub(crate) presigned: Option<u128>,
+    /// The time of the signature, unless it was made in advance for a URL or a form.
+    pub(crate) signed_at: Option<WallTime>,
     pub(crate) headers: HeaderMap,
     /// The decoded body, which fails if it does not match the signature.
     pub(crate) body: BodyStream,
@@ -131,7 +134,7 @@ pub(crate) fn verify_request(
             let (parts, body) = request.into_parts();
             let signer = is_version2.then(|| presigned_v2::verify(shared, &parts, address, query)).transpose()?;
             let body = Box::pin(body.into_data_stream().map_err(io::Error::other));
-            VerifiedRequest { signer, presigned, headers: parts.headers, body, trailers: None }
+            VerifiedRequest { signer, presigned, signed_at: None, headers: parts.headers, body, trailers: None }
         }
         (true, false, false) | (false, true, false) => verify_version4(shared, request, query, presigned)?,
         _ => return Err(s3_error!(InvalidArgument, "the request has two signatures; sign either a header or the URL")),
@@ -157,6 +160,7 @@ fn verify_version4(
     let content = SignedContent::Request(SignedRequest { head: &head, query: query.as_slice(), payload: payload_text });
     let (principal, key) = shared.verifier.verify(&signature, &head.headers, &content)?;
     let signer = Some((signature.key_id().to_owned(), principal));
+    let signed_at = signature.signed_at().filter(|_| !signature.is_presigned());
 
     let has_length = head.headers.contains_key(CONTENT_LENGTH) || body.size_hint().exact().is_some();
     let missing_length = |name| s3_error!(MissingContentLength, "missing header: {name}");
@@ -179,7 +183,7 @@ fn verify_version4(
             (body, Some(trailers))
         }
     };
-    Ok(VerifiedRequest { signer, presigned, headers: head.headers, body, trailers })
+    Ok(VerifiedRequest { signer, presigned, signed_at, headers: head.headers, body, trailers })
 }
 
 fn parse_signature<'a>(query: &'a Query, headers: &'a HeaderMap) -> S3Result<Signature<'a>> {

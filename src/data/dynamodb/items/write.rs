@@ -333,11 +333,14 @@ impl<S: Store> QueuedWrite<S> {
         receipts: &mut BatchReceipts,
     ) -> PendingResult {
         let response = self.response.as_deref();
-        if let Some(answer) = self.invocation.and_then(|invocation| receipts.find(&table.database, invocation)) {
+        if let Some(answer) = self.invocation.and_then(|invocation| receipts.find(invocation)) {
             table.database.stats.replayed_writes.add(1);
             draft.count_replay();
             let image = draft.image();
             return answer.and_then(|answer| answer::replay(write, &answer, image.as_ref(), response));
+        }
+        if let Some(invocation) = self.invocation {
+            receipts.admit(&table.database, invocation)?;
         }
         let old = self.quota.as_ref().and_then(|_| draft.image());
         let output = draft.apply(write, table.definition(), self.quota.as_mut(), response);

@@ -242,14 +242,29 @@ impl BatchReceipts {
     }
 
     /// Returns the answer that another attempt of the request has got. The rows for `invocation` must be loaded.
-    pub(crate) fn find(&self, database: &Database, invocation: Invocation) -> Option<Result<Bytes, Error>> {
+    pub(crate) fn find(&self, invocation: Invocation) -> Option<Result<Bytes, Error>> {
         let earliest = self.earliest(invocation);
         let rows = self.rows.iter().map(|row| &**row).filter(|row| row.signed >= earliest);
         let found = [&self.added, &self.stored].into_iter().chain(rows).find_map(|receipts| receipts.find(invocation));
-        if found.is_none() && self.unsearched(invocation).is_some() {
-            database.stats.unprotected_writes.add(1);
-        }
         found.map(|answer| answer.ok_or_else(corrupt))
+    }
+
+    /// Admits an attempt for which [`Self::find`] has found nothing. Refuses a first attempt if the receipt of a repeat
+    /// may lie beyond the search. A client that still waits then sends a repeat, which is always admitted.
+    pub(crate) fn admit(&self, database: &Database, invocation: Invocation) -> Result<(), Error> {
+        let Some(link) = self.unsearched(invocation) else { return Ok(()) };
+        if invocation.is_repeat() {
+            database.stats.unprotected_writes.add(1);
+            return Ok(());
+        }
+        // The signatures in the row can be those of another client, whose clock is ahead.
+        let written = Hlc::from_bits(link.revision.as_u64()).wall_time().as_millis() / 1_000;
+        if invocation.is_only_attempt || written < invocation.signed {
+            return Ok(());
+        }
+        let message = "the item has had too many writes since the request was signed to rule out a duplicate; retry \
+                       the request, and check the client's clock if this recurs";
+        Err(Error::new(ErrorKind::ServiceUnavailable, message))
     }
 
     pub(crate) fn add(&mut self, invocation: Invocation, answer: &[u8]) {

@@ -16,7 +16,8 @@
 //!
 //! # Limitations
 //!
-//! - A receipt lasts until [`WINDOW`] after its signature, and while it is among the newest 8 MiB of its item.
+//! - A receipt lasts until [`WINDOW`] after its signature, and while it is among the newest 8 MiB of its item. Beyond
+//!   that size, a first attempt is refused, but a repeat is applied again.
 //! - A delete on a full disk may leave no receipt, and drop those in the envelope.
 
 mod archive;
@@ -47,13 +48,26 @@ pub struct Invocation {
     digest: u64,
     signed: u64,
     attempt: Attempt,
+    /// Whether the client has declared that it sends no repeat.
+    is_only_attempt: bool,
 }
 
 impl Invocation {
     /// Identifies a request by `parts`, which must cover its access key, invocation ID, operation and body.
     #[must_use]
     pub fn new(parts: &[&[u8]], signed_at: WallTime, attempt: Attempt) -> Self {
-        Self { digest: u64::from_be_bytes(digest(parts)), signed: signed_at.as_millis() / 1_000, attempt }
+        Self {
+            digest: u64::from_be_bytes(digest(parts)),
+            signed: signed_at.as_millis() / 1_000,
+            attempt,
+            is_only_attempt: false,
+        }
+    }
+
+    /// Marks the attempt of a client whose retries are turned off. It is no duplicate, however late it is.
+    #[must_use]
+    pub const fn without_retries(self) -> Self {
+        Self { is_only_attempt: true, ..self }
     }
 
     pub(crate) fn is_repeat(self) -> bool {
@@ -126,7 +140,7 @@ impl Receipts {
     #[cfg(test)]
     pub(crate) fn example() -> Self {
         let mut receipts = Self { signed: 6, ..Self::default() }.linked(Revision::new(9));
-        receipts.push(Invocation { digest: 5, signed: 7, attempt: Attempt::First }, &[2]);
+        receipts.push(Invocation { digest: 5, signed: 7, attempt: Attempt::First, is_only_attempt: false }, &[2]);
         receipts
     }
 

@@ -90,6 +90,33 @@ fn i40_either_attempt_gets_the_answer_of_the_other_after_many_writes_or_a_delete
 }
 
 #[test]
+fn i40_late_first_attempt_is_refused_if_its_receipt_is_beyond_the_search() {
+    let cluster = cluster();
+    let signed_at = now(&cluster);
+    cluster.call_as(&sdk(1, Repeat, signed_at), "UpdateItem", increment()).unwrap();
+    // The receipts of these deletes hold over 8 MiB of old values. Their client's clock is ahead.
+    let ahead = WallTime::from_millis(signed_at.as_millis() + 600_000);
+    for id in 1_000..1_150 {
+        cluster.call("PutItem", put_request(&sized_item("a", 60_000))).unwrap();
+        let delete = with(key_request("a"), &json!({"ReturnValues": "ALL_OLD"}));
+        cluster.call_as(&sdk(id, First, ahead), "DeleteItem", delete).unwrap();
+    }
+    cluster.advance(Duration::from_secs(5));
+    let late = cluster.call_as(&sdk(1, First, signed_at), "UpdateItem", increment());
+    assert_eq!(
+        (late.map_err(|error| error.kind), get(&cluster, "a")),
+        (Err(ErrorKind::ServiceUnavailable), Json::Null)
+    );
+
+    let only =
+        TestRequester { invocation: sdk(2, First, signed_at).invocation.map(Invocation::without_retries), ..ADMIN };
+    for caller in [only, sdk(3, Repeat, signed_at), sdk(4, First, now(&cluster))] {
+        cluster.call_as(&caller, "UpdateItem", increment()).unwrap();
+    }
+    assert_eq!(counter(&get(&cluster, "a")), 3);
+}
+
+#[test]
 fn attempts_in_one_batch_count_once() {
     let cluster = cluster();
     let callers = [(1, Repeat), (2, First), (1, First)].map(|(id, attempt)| sdk(id, attempt, now(&cluster)));

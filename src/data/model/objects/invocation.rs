@@ -7,6 +7,9 @@
 //! a hash of the invocation ID as its caller, and the node's time as its sequence number. With [`ReceiptKey::Caller`],
 //! the item applies at most one such write, and gives the others its receipt.
 //!
+//! A first attempt takes its sequence number from its signature instead. Every repeat is numbered later, so if the item
+//! has evicted a repeat's receipt, it refuses that number. A client that still waits then sends a repeat.
+//!
 //! An attempt can also end without a write, for example if the object to delete is absent. Unless it is the first, it
 //! then sends a `Resolve`. That finds the receipt of an earlier attempt, or cancels all later ones.
 //! A canceled receipt has no reason, so each operation resolves only the results that it can infer from its arguments.
@@ -14,10 +17,11 @@
 //! # Limitations
 //!
 //! - An attempt is recognized for 30 minutes, among the item's 1,024 newest callers, and until a tombstone is purged.
+//!   Beyond that, a repeat is applied again, and so is a first attempt that has run for [`SIGNATURE_AGE_MAX_MS`].
 //! - A request that fails for any other reason than its condition cancels nothing.
 
 use quorate_protocol::register::{Change, Condition, Outcome, ReceiptKey, Revision};
-use quorate_protocol::types::{Address, Hlc, WriteId};
+use quorate_protocol::types::{Address, Hlc, WallTime, WriteId};
 use quorate_protocol::wire::{GetReply, UpdateRequest};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -27,11 +31,19 @@ use super::store::{ObjectStore, StoreError, write_error};
 use crate::item_store::Attempt;
 use crate::registers::{self, RegisterStore};
 
+/// The age up to which a signature numbers a first attempt. A node accepts no older one, so such an attempt is a slow
+/// upload, whose receipt would expire before a retry has ended.
+const SIGNATURE_AGE_MAX_MS: u64 = 15 * 60_000;
+/// The age of the oldest sequence number that an attempt uses. A coordinator refuses one of 15 minutes.
+const SEQUENCE_AGE_MAX_MS: u64 = 14 * 60_000;
+
 /// The identity that all attempts of a request share, and the position of one attempt among them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Invocation {
     caller: u64,
     attempt: Attempt,
+    /// The time of the attempt's signature, in whole seconds by the client's clock.
+    signed_at: Option<WallTime>,
 }
 
 impl Invocation {
@@ -39,7 +51,22 @@ impl Invocation {
     /// others.
     #[must_use]
     pub fn new(access_key: &str, invocation_id: &[u8], attempt: Attempt) -> Self {
-        Self { caller: 0, attempt }.scoped(access_key.as_bytes()).scoped(invocation_id)
+        Self { caller: 0, attempt, signed_at: None }.scoped(access_key.as_bytes()).scoped(invocation_id)
+    }
+
+    /// Sets the time at which the attempt was signed. A first attempt then fails if a repeat may have been forgotten.
+    #[must_use]
+    pub const fn with_signature_time(self, signed_at: Option<WallTime>) -> Self {
+        Self { signed_at, ..self }
+    }
+
+    /// Returns the time by which a first attempt is numbered, unless `now` is earlier.
+    fn numbered_at(self, now: WallTime) -> Option<WallTime> {
+        let signed_by = self.signed_at?.as_millis() + 999;
+        if self.attempt == Attempt::Repeat || now.as_millis() > signed_by + SIGNATURE_AGE_MAX_MS {
+            return None;
+        }
+        Some(WallTime::from_millis(signed_by.max(now.as_millis().saturating_sub(SEQUENCE_AGE_MAX_MS))))
     }
 
     /// Returns the identity of one part of the request. Parts that may write the same item need different scopes.
@@ -122,14 +149,15 @@ impl<I: RegisterStore> Target<'_, I> {
             return Ok(decision.current.map_or(TargetWrite::Applied(decision.revision), TargetWrite::ConditionFailed));
         };
         let items = &self.store.items;
+        let numbered_at = self.store.invocation.and_then(|invocation| invocation.numbered_at(items.now()));
         // The random counter separates the attempts that different nodes execute in the same millisecond.
-        let now = registers::spread(items, Hlc::at(items.now()));
+        let now = registers::spread(items, Hlc::at(numbered_at.into_iter().fold(items.now(), WallTime::min)));
         let write_id = WriteId::of_caller(caller, now.max(self.last_sequence.tick(now.wall_time())));
         let mut request = UpdateRequest::new(self.address.clone(), write_id, condition, change);
         request.receipt_key = ReceiptKey::Caller;
         request.purpose = items.purpose();
         request.revision_floor = floor;
-        let decision = registers::write_in_range(items, &mut request).await.map_err(write_error)?;
+        let decision = registers::write_in_range(items, &mut request, numbered_at).await.map_err(write_error)?;
         self.last_sequence = request.write_id.sequence();
         Ok(match decision.current {
             None if decision.replayed => TargetWrite::AppliedEarlier(decision.revision),

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
-use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, Instant, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, Instant, WallTime, WriteId};
 use quorate_protocol::wire::{
     Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
 };
@@ -316,19 +316,27 @@ async fn write_adjusted<S: RegisterStore>(
     adjust(&mut request);
     request.purpose = store.purpose();
     // After an error, the caller is not used again. Its next write would replace the receipt of this one.
-    let decision = write_in_range(store, &mut request).await?;
+    let decision = write_in_range(store, &mut request, None).await?;
     callers.put_back(&request.address, request.write_id);
     Ok(decision)
 }
 
 /// Sends a write whose ID has never been sent, and gives it another ID if its sequence number is out of range.
+///
+/// After `renumber_until`, the write fails instead, because the item may have evicted the receipt of another attempt.
 pub(crate) async fn write_in_range<S: RegisterStore>(
     store: &S,
     request: &mut UpdateRequest,
+    renumber_until: Option<WallTime>,
 ) -> Result<Decision, WriteError<S::Error>> {
     for _ in 0..WRITE_IDS_MAX {
         match store.send_update(request, Attempt::First).await? {
             UpdateReply::Decided(decision) => return Ok(decision),
+            UpdateReply::Renumber(_) if renumber_until.is_some_and(|until| store.now() > until) => {
+                let message = "the item has had too many writes since the request was signed to rule out a duplicate; \
+                               retry the request, and check the client's clock if this recurs";
+                return Err(WriteError::NotApplied(S::local_error(Failure::new(FailureCode::NotApplied, message))));
+            }
             UpdateReply::Renumber(sequence) => {
                 request.write_id = match request.receipt_key {
                     // Concurrent attempts of one caller are offered the same number, but need different IDs.

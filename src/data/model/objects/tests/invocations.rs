@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::register::CALLERS_MAX;
+
 use super::races::{SIZE, schedules};
 use super::*;
-use crate::item_store::Attempt;
+use crate::item_store::{Attempt, ItemStore as _};
 
 impl Fixture {
     /// Returns a view of the same store for one attempt of the request `id`.
     pub(super) fn attempt(&self, id: &str, attempt: Attempt) -> Self {
-        let invocation = Invocation::new("key", id.as_bytes(), attempt);
+        let invocation = Invocation::new("key", id.as_bytes(), attempt).with_signature_time(Some(self.memory.now()));
         let objects = self.objects.clone().with_invocation(Some(invocation));
         Self { memory: self.memory.clone(), objects, bucket: self.bucket.clone() }
     }
@@ -50,6 +52,34 @@ fn put_stalled_at_any_step_does_not_undo_a_later_write() {
             assert!(fixture.get("a").ok() == (!deletes).then(|| bytes(size, 3).to_vec()), "{size} {requests}");
         }
     }
+}
+
+#[test]
+fn late_first_attempt_is_refused_only_if_a_repeat_may_have_been_forgotten() {
+    let [fixture, first, retry] = attempts();
+    let [slow, slower] = ["slow", "slower"].map(|id| fixture.attempt(id, Attempt::First));
+    let put_others = |seeds: std::ops::Range<usize>| {
+        for seed in seeds {
+            fixture.memory.advance(10);
+            fixture.attempt(&seed.to_string(), Attempt::First).put_seed(9, seed);
+        }
+    };
+    fixture.memory.advance(5_000);
+    retry.put_seed(9, 1);
+    put_others(10..20);
+    slow.put_seed(9, 2);
+    assert!(fixture.get("a").unwrap() == bytes(9, 2));
+
+    put_others(20..20 + CALLERS_MAX);
+    let newest = fixture.get("a").unwrap();
+    assert!(matches!(poll_once(first.put_if(ObjectCondition::None, 9, 1)), Err(ObjectError::Store(_))));
+    assert_eq!(fixture.get("a").unwrap(), newest);
+
+    // A client that still waits sends a repeat. An upload that outlasts its signature needs none.
+    retry.put_seed(9, 3);
+    fixture.memory.advance(16 * 60_000);
+    slower.put_seed(9, 4);
+    assert!(fixture.get("a").unwrap() == bytes(9, 4));
 }
 
 #[test]

@@ -240,7 +240,7 @@ impl MemoryStore {
 }
 
 impl MemoryState {
-    fn update(&mut self, request: &UpdateRequest) -> Decision {
+    fn update(&mut self, request: &UpdateRequest) -> UpdateReply {
         self.next_id += 1;
         // Write IDs never get too old, so only its condition can stop a delayed write.
         let (now, receipt_window) = (WallTime::from_millis(self.now), Duration::MAX);
@@ -248,6 +248,9 @@ impl MemoryState {
             RegisterClock { now, lead: Duration::ZERO, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER };
         let mut state = RegisterState::of(&self.items.get(&request.address).cloned().unwrap_or_default(), Hlc::ZERO);
         let evaluation = state.apply(request, false, &clock);
+        if let Evaluation::OutOfRange(sequence) = evaluation {
+            return UpdateReply::Renumber(sequence);
+        }
         let (Evaluation::Executed(receipt) | Evaluation::Replayed(receipt)) = evaluation else { panic!("{request:?}") };
         let replayed = matches!(evaluation, Evaluation::Replayed(_));
         let current = (!receipt.outcome.is_applied()).then(|| state.read());
@@ -256,7 +259,17 @@ impl MemoryState {
             self.items.insert(request.address.clone(), state.into_proposal(&request.address, id, &clock));
         }
         let CallerReceipt { outcome, revision, write_id, .. } = receipt;
-        Decision { outcome, revision, write_id, dot: id.dot(), replayed, contended: false, voters: Vec::new(), current }
+        let voters = Vec::new();
+        UpdateReply::Decided(Decision {
+            outcome,
+            revision,
+            write_id,
+            dot: id.dot(),
+            replayed,
+            contended: false,
+            voters,
+            current,
+        })
     }
 }
 
@@ -279,7 +292,7 @@ impl RegisterStore for MemoryStore {
                 no_effect: false,
             });
         }
-        Ok(UpdateReply::Decided(state.update(request)))
+        Ok(state.update(request))
     }
 
     async fn get_shared(&self, address: Address) -> Result<GetReply, MemoryError> {
@@ -299,7 +312,7 @@ impl RegisterStore for MemoryStore {
     }
 
     fn local_error(failure: Failure) -> MemoryError {
-        assert_eq!(failure.code, FailureCode::TimedOut, "{failure}");
+        assert!(matches!(failure.code, FailureCode::TimedOut | FailureCode::NotApplied), "{failure}");
         MemoryError::Unavailable
     }
 }
