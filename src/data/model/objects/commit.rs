@@ -113,7 +113,7 @@ pub(super) struct Commit<'a> {
     reserved_id: Option<VersionId>,
     /// The bucket's record at its latest read.
     record: Option<BucketRecord>,
-    /// Whether the bucket existed after the head did. If it is being deleted, object GC will then find the head.
+    /// Whether the bucket had an unmarked record after the head existed. A delete of the bucket then finds the head.
     has_confirmed_bucket: bool,
     is_versioned: bool,
 }
@@ -242,9 +242,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         if matches!(committed, Err(ObjectError::NoSuchObject(..))) {
             self.find_bucket(bucket).await?;
         }
-        let Committed { outcome, version, unconfirmed_bucket } = committed?;
+        let committed @ Committed { outcome, version, .. } = committed?;
         if let Some(marker) = version {
-            self.keep_bucket(bucket, unconfirmed_bucket).await;
+            self.keep_bucket((bucket, name), committed).await?;
             return Ok(Deletion::Marker(marker));
         }
         if outcome != CommitOutcome::AlreadyAbsent {
@@ -407,9 +407,11 @@ impl<I: RegisterStore> ObjectStore<I> {
             Some(_) if has_bug(VersionBug::IgnoreBucketFlag) => {}
             Some((record, _)) => {
                 commit.learn(record);
-                commit.has_confirmed_bucket = exists && !commit.is_versioned;
+                commit.has_confirmed_bucket = exists && !commit.is_versioned && !record.is_marked;
             }
-            None if is_absent => return Err(ObjectError::NoSuchBucket(bucket.clone())),
+            None if is_absent || new.is_some_and(Manifest::is_multipart) => {
+                return Err(ObjectError::NoSuchBucket(bucket.clone()));
+            }
             None => {}
         }
         Ok(is_absent.then_some(CommitOutcome::AlreadyAbsent))

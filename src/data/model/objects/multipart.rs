@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use futures_util::future::join;
+use futures_util::future::{OptionFuture, join};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::{GetReply, RangeRequest};
@@ -241,7 +241,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         let is_unconditional = *condition == ObjectCondition::None;
         let manifest = Manifest { size, etag, labels, content, is_unconditional, generation: None };
         let commit = Commit::new((bucket, name), condition, Some(&manifest), original);
-        let info = match self.commit_after(list, None, commit).await {
+        let result = self.commit_after(list, None, commit).await;
+        let keep = result.as_ref().ok().map(|committed| self.keep_bucket((bucket, name), *committed));
+        let info = match result {
             Ok(Committed { outcome, version, .. }) => {
                 ObjectInfo::new(name, version, manifest, outcome.modified(self.items.now()))
             }
@@ -250,8 +252,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         // Even if `attempts` are all selected, another may have begun since they were listed. The object is stored, so
         // ignore a failure: object GC abandons a leftover upload record in the same way.
-        drop(self.abandon_if(bucket, &record, upload_address(bucket, name, upload), Condition::Present).await);
-        Ok(info)
+        let abandon = self.abandon_if(bucket, &record, upload_address(bucket, name, upload), Condition::Present);
+        let (_, kept) = join(abandon, OptionFuture::from(keep)).await;
+        kept.transpose().map(|_| info)
     }
 
     /// Returns the object if this upload was already completed, and has `etag` if one is given.

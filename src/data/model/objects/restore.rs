@@ -148,8 +148,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let (record, _) = self.find_record(bucket).await?;
         let commit = Commit::new((bucket, name), condition, None, Some(Original { write_time, id: Some(id) }));
         let committed = self.commit(commit.with_record(record)).await?;
-        self.keep_bucket(bucket, committed.unconfirmed_bucket).await;
-        Ok(())
+        self.keep_bucket((bucket, name), committed).await
     }
 
     /// Returns the revision of the delete if a manifest, a bucket record or a bucket configuration is absent, and has

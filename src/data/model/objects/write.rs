@@ -5,7 +5,7 @@
 //! 3. Write the chunks, as many at a time as the shared [window](crate::chunk_window) allows.
 //! 4. [Commit](super::commit) the manifest. This starts when the body has ended, while the last chunks are in flight.
 //!    If another writer wins, write a GC record for the chunks instead.
-//! 5. Check that the bucket still exists, unless the commit has, and meanwhile delete the upload record. A node replies
+//! 5. Keep the bucket from being deleted, unless the commit has, and meanwhile delete the upload record. A node replies
 //!    without waiting for that delete. If it is lost, object GC finds the record, and keeps the referenced chunks.
 //!
 //! A small object is stored inline and has no upload record. A put that fails abandons its upload, so that its chunks
@@ -135,7 +135,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 let manifest = Manifest { etag, labels, ..manifest };
                 let commit = Commit::new((bucket, name), condition, Some(&manifest), original);
                 let committed = self.commit(commit.with_record(bucket_record)).await?;
-                self.keep_bucket(bucket, committed.unconfirmed_bucket).await;
+                self.keep_bucket((bucket, name), committed).await?;
                 return self.committed_info((bucket, name), manifest, committed).await;
             }
         }
@@ -205,8 +205,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         let store = self.clone();
         let delete_record = async move { drop(store.delete_register(lease.address).await) };
         let delete_record = OptionFuture::from(is_finished.then(|| self.items.run_cleanup(delete_record)));
-        let unconfirmed_bucket = outcome.as_ref().ok().and_then(|committed| committed.unconfirmed_bucket);
-        join(delete_record, self.keep_bucket(bucket, unconfirmed_bucket)).await;
+        let keep = outcome.as_ref().ok().map(|committed| self.keep_bucket((bucket, name), *committed));
+        let (_, kept) = join(delete_record, OptionFuture::from(keep)).await;
+        kept.transpose()?;
         self.committed_info((bucket, name), manifest, outcome?).await
     }
 

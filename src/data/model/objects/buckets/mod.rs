@@ -5,6 +5,15 @@
 //!
 //! Object GC must still visit a deleted bucket, so the bucket's record is first copied to the GC table. Nodes accept
 //! that write and the delete even on a full disk.
+//!
+//! A put and a delete of its bucket must not both succeed, so each writes before it checks for the other:
+//!
+//! - The delete *marks* the record, checks that the bucket is empty, and deletes the record if it is unchanged.
+//! - The put writes its head, and then reads the record. It clears a mark, which makes the delete start over. If the
+//!   record is gone, the put removes its version and fails.
+//!
+//! The mark is a distant expiry, because clients decode the value, and those of 0.5.0 must keep doing so. Object GC
+//! clears the mark of a delete that has stopped, and restores the bucket of a put that has left its head behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,28 +21,31 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::stripe_position;
+use quorate_protocol::types::limits::TTL_MAX;
 use quorate_protocol::types::{
-    Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, Expiry, OBJECT_GC_TABLE, TableName, WallTime,
+    Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, Expiry, Hlc, OBJECT_GC_TABLE, TableName, WallTime,
 };
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
 use serde::{Deserialize, Serialize};
 
 use self::config::BucketGeneration;
+use super::commit::{CommitOutcome, Committed};
 use super::error::ObjectError;
 use super::gc_record::gc_record_address;
 use super::invocation::{Target, TargetWrite};
 use super::listing::{decode_name, has_listed_start};
-use super::names::BucketName;
+use super::names::{BucketName, ObjectName};
+use super::read::manifest_address;
 use super::record::{self, FormatError};
 use super::store::{
     CAS_ATTEMPTS_MAX, ObjectStore, SkippedItems, StoreError, if_unchanged, revision_of, store_error, with_sort_key,
 };
 use super::upload::{Upload, first_manifest_address};
-use super::versions::Versioning;
 use super::versions::head::Head;
 use super::versions::injected_bug::{VersionBug, has_bug};
 use super::versions::rows::{first_row_address, parse_row_key};
+use super::versions::{VersionId, Versioning};
 use crate::registers::RegisterStore;
 
 pub(super) mod config;
@@ -62,12 +74,20 @@ pub struct ListedBucket {
 pub(super) struct BucketRecord {
     created: WallTime,
     pub(super) versioning: Versioning,
+    /// Whether a delete has marked the record.
+    #[serde(skip)]
+    pub(super) is_marked: bool,
 }
 
 impl BucketRecord {
     const fn new(created: WallTime) -> Self {
-        Self { created, versioning: Versioning::Disabled }
+        Self { created, versioning: Versioning::Disabled, is_marked: false }
     }
+}
+
+/// Returns whether a delete has marked the bucket record `version`.
+fn is_marked(version: &Version) -> bool {
+    version.lifetime.expires_at != Expiry::NEVER
 }
 
 pub(super) fn bucket_address(name: Bytes) -> Address {
@@ -174,8 +194,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.items.get_shared(name.record_address()).await.map_err(store_error)
     }
 
-    /// Deletes an empty bucket and aborts its uploads. If an object is put into it concurrently, object GC
-    /// later restores the bucket.
+    /// Deletes an empty bucket and aborts its uploads. If an object is put into it concurrently, one of the two fails.
     pub async fn delete_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
         let mut target = self.target(bucket_address(name.to_key()));
         let result = self.try_delete_bucket(&mut target, name).await;
@@ -187,8 +206,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         let address = bucket_address(name.to_key());
         for _ in 0..CAS_ATTEMPTS_MAX {
             let found = self.read(address.clone()).await?;
-            let value = found.versions.first().ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?.value.clone();
+            let version = found.versions.first().ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
             self.ensure_empty(name).await?;
+            if !is_marked(version) {
+                self.mark_record(name, version, if_unchanged(&found)?).await?;
+                continue;
+            }
             let mut uploads = self.all_uploads(name).await?;
             // A late attempt must not abort the uploads to a newer bucket of the same name.
             if !uploads.is_empty() && !target.is_undecided().await? {
@@ -199,7 +222,6 @@ impl<I: RegisterStore> ObjectStore<I> {
                     self.abandon(name, &upload, address, &found).await?;
                 }
             }
-            self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await?;
             match target.write_if(if_unchanged(&found)?, Change::Delete).await? {
                 TargetWrite::Applied(_) | TargetWrite::AppliedEarlier(_) => return Ok(()),
                 TargetWrite::Canceled => return Err(ObjectError::BucketNotEmpty(name.clone())),
@@ -207,6 +229,21 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
         }
         Err(ObjectError::Contended)
+    }
+
+    /// Copies the bucket record `version` to the GC table, and marks it if it is `unchanged`. Object GC clears the mark
+    /// before it removes the copy.
+    async fn mark_record(
+        &self,
+        name: &BucketName,
+        version: &Version,
+        unchanged: Condition,
+    ) -> Result<(), StoreError<I>> {
+        let value = version.value.clone();
+        self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value.clone(), Bytes::new()).await?;
+        let expires_at = Expiry::relative(TTL_MAX).expect("the TTL is valid");
+        let mark = Change::Put { value, expires_at, preserved_time: Some(version.write_time()) };
+        self.with_purpose(WritePurpose::FreeSpace).write_if(name.record_address(), unchanged, mark).await.map(drop)
     }
 
     /// Fails if the bucket has a version or a marker. Otherwise deletes its empty and malformed heads, which no listing
@@ -253,20 +290,69 @@ impl<I: RegisterStore> ObjectStore<I> {
     fn decode_record(&self, address: &Address, found: &GetReply) -> Option<BucketRecord> {
         let version = found.versions.first()?;
         let decoded = record::decode(BUCKET_RECORD, &version.value, record::SMALL_RECORD_BYTES_MAX);
-        let assumed = BucketRecord { created: version.write_time().wall_time(), versioning: Versioning::Enabled };
-        Some(self.skip_undecodable(address, decoded).unwrap_or(assumed))
+        let created = version.write_time().wall_time();
+        let assumed = BucketRecord { versioning: Versioning::Enabled, ..BucketRecord::new(created) };
+        Some(BucketRecord {
+            is_marked: is_marked(version),
+            ..self.skip_undecodable(address, decoded).unwrap_or(assumed)
+        })
     }
 
-    /// Lets object GC restore a bucket that was deleted while an object was being stored. GC may already have dropped
-    /// the record of that deletion. Does nothing without the bucket's `record`.
+    /// Keeps a concurrent delete from removing the bucket of a new version. If the bucket is already gone, removes that
+    /// version and fails with [`ObjectError::NoSuchBucket`].
     ///
-    /// Ignores failures. The object is stored, so an error would misreport the outcome of a conditional put.
-    pub(super) async fn keep_bucket(&self, name: &BucketName, record: Option<BucketRecord>) {
-        let Some(record) = record else { return };
-        if self.read_record(name).await.is_ok_and(|found| found.versions.is_empty()) {
-            let value = record::encode(&record);
-            drop(self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await);
+    /// Succeeds if the record is unavailable. The object is stored, so an error would misreport the outcome of a
+    /// conditional put.
+    pub(super) async fn keep_bucket(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        committed: Committed,
+    ) -> Result<(), StoreError<I>> {
+        let Some(record) = committed.unconfirmed_bucket else { return Ok(()) };
+        let Ok(mut found) = self.read_record(bucket).await else { return Ok(()) };
+        // After any change of the record, a delete checks for objects again.
+        if found.versions.first().is_some_and(is_marked)
+            && let Ok(Err(current)) = Box::pin(self.bump_revision(bucket.record_address(), &found)).await
+        {
+            found = current;
         }
+        if !found.versions.is_empty() {
+            return Ok(());
+        }
+        let removed = Box::pin(self.remove_committed((bucket, name), committed)).await;
+        // Object GC must collect the chunks, or else restore the bucket. It may have dropped the delete's copy.
+        let copy = record::encode(&record);
+        drop(self.put_item(deleted_bucket_address(bucket.to_key()), WriteMode::Replace, copy, Bytes::new()).await);
+        match removed {
+            Ok(()) => Err(ObjectError::NoSuchBucket(bucket.clone())),
+            Err(ObjectError::Store(cause)) => Err(ObjectError::OutcomeUnknown(cause)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes the version or marker that a commit has added, unless another write has replaced it.
+    async fn remove_committed(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        committed: Committed,
+    ) -> Result<(), StoreError<I>> {
+        let (CommitOutcome::Written(revision) | CommitOutcome::WrittenEarlier(revision)) = committed.outcome else {
+            return Ok(());
+        };
+        if let Some(id) = committed.version {
+            // The head has the receipt of the request, which would answer this write too.
+            let store = self.clone().with_invocation(None);
+            return store.delete_version_if((bucket, name), id, |_| Ok(())).await.map(drop);
+        }
+        let address = manifest_address(bucket, name);
+        let found = self.read(address.clone()).await?;
+        if revision_of(&found)? != revision {
+            return Ok(());
+        }
+        if let Some(manifest) = Head::of(&found)?.manifest() {
+            self.release_chunks((bucket, name), manifest, VersionId::NULL).await?;
+        }
+        self.write_if(address, Condition::Revision(revision), Change::Delete).await.map(drop)
     }
 
     /// Lists all buckets in name order. Fails unless every stripe and every record can be read.
@@ -335,13 +421,18 @@ impl<I: RegisterStore> ObjectStore<I> {
         let ListedBucket { name, created, versioning } = bucket;
         let address = bucket_address(name.to_key());
         let found = self.read(address.clone()).await?;
+        let age = Hlc::at(self.items.now()).ahead_of(Hlc::from_bits(revision_of(&found)?.as_u64()).wall_time());
+        if found.versions.first().is_some_and(is_marked) && age.as_millis() < self.grace.readers_ms.into() {
+            // The delete may need a while to pass the bucket's tombstones, and would have to start over.
+            return Ok(());
+        }
         // Chunks pass from an upload to an object to a GC record, so checking in that order misses none.
         let has_uploads = !self.all_uploads(&name).await?.is_empty();
         let is_finished = if !found.versions.is_empty() {
-            // The bucket was created again, or its delete is still in flight.
+            // The bucket was created again, or its delete has stopped or is still in flight.
             self.bump_revision(address, &found).await?.is_ok()
         } else if self.has_objects(&name).await? {
-            let restore = Change::put(record::encode(&BucketRecord { created, versioning }));
+            let restore = Change::put(record::encode(&BucketRecord { versioning, ..BucketRecord::new(created) }));
             self.with_purpose(WritePurpose::FreeSpace).write_if(address, if_unchanged(&found)?, restore).await?.is_ok()
         } else {
             !has_uploads && !self.has_items(gc_record_address(&name, WallTime::from_millis(0), 0)).await?
@@ -366,7 +457,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let decode = |(address, found): (Address, GetReply)| {
             let name = bucket_at(&address).ok_or(FormatError::Malformed { what: "bucket name" });
             let name = self.skip_undecodable(&address, name)?;
-            let BucketRecord { created, versioning } = self.decode_record(&address, &found)?;
+            let BucketRecord { created, versioning, .. } = self.decode_record(&address, &found)?;
             Some((ListedBucket { name, created, versioning }, found.token))
         };
         Ok(self.read_all_skipping(range, skipped).await?.into_iter().filter_map(decode).collect())

@@ -426,7 +426,7 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     assert!(matches!(fixture.put("a", &bytes(9, 1)), Err(ObjectError::NoSuchBucket(_))));
     assert!(poll_once(fixture.objects.buckets()).unwrap().is_empty());
-    // A writer found the bucket before the delete, and its put was acknowledged afterward.
+    // A writer found the bucket before the delete, and stopped after it had written its head.
     let manifest = inline_manifest(ObjectLabels::default());
     let name = object_name("late");
     poll_once(fixture.objects.commit(commit::Commit::new((&fixture.bucket, &name), ALWAYS, Some(&manifest), None)))

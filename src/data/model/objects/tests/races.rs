@@ -1,6 +1,9 @@
 //! Conditional writes, and writes that are delayed past other writers and object GC.
 
+use futures_util::future::{join, maybe_done};
+
 use super::*;
+use crate::item_store::Attempt;
 
 /// A size that needs one chunk.
 pub(super) const SIZE: usize = manifest::INLINE_BYTES_MAX + 1;
@@ -195,17 +198,57 @@ fn deleting_a_bucket_aborts_its_uploads() {
     assert!(matches!(poll_once(fixture.complete(id, ALWAYS)), Err(ObjectError::NoSuchUpload)));
 }
 
+/// Each of the two requests runs up to each of its steps, and then either one finishes first.
 #[test]
-fn slow_put_restores_a_bucket_whose_deletion_was_collected() {
+fn of_a_write_and_a_delete_of_its_bucket_exactly_one_succeeds() {
+    let steps = || (0..=REQUESTS_MAX).flat_map(|write| (0..=REQUESTS_MAX).map(move |delete| (write, delete)));
+    for (size, is_versioned) in [(Some(9), false), (Some(SIZE), false), (Some(9), true), (None, false), (None, true)] {
+        for ((write_steps, delete_steps), is_write_first) in steps().flat_map(|steps| [(steps, true), (steps, false)]) {
+            let case = format!("{size:?} {is_versioned} {write_steps} {delete_steps} {is_write_first}");
+            let fixture = if is_versioned { Fixture::versioned() } else { Fixture::new() };
+            let generation = || poll_once(fixture.objects.bucket_generation(&fixture.bucket)).unwrap();
+            let before = generation();
+            let upload = size.is_none().then(|| fixture.upload_one_part());
+            let writer = fixture.attempt("request", Attempt::First);
+            let mut write = Box::pin(maybe_done(async {
+                match upload {
+                    Some(id) => writer.complete(id, ALWAYS).await,
+                    None => writer.put_if(ObjectCondition::None, size.unwrap(), 1).await,
+                }
+            }));
+            let mut delete = Box::pin(maybe_done(fixture.objects.delete_bucket(&fixture.bucket)));
+            fixture.memory.stall_after(Some(write_steps));
+            write.as_mut().now_or_never();
+            fixture.memory.stall_after(Some(delete_steps));
+            delete.as_mut().now_or_never();
+            fixture.memory.stall_after(None);
+            if is_write_first {
+                poll_once(write.as_mut());
+            }
+            poll_once(join(delete.as_mut(), write.as_mut()));
+            let is_written = write.as_mut().take_output().unwrap().is_ok();
+            let is_deleted = delete.as_mut().take_output().unwrap().is_ok();
+            assert_ne!(is_written, is_deleted, "{case}");
+            poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
+            assert_eq!(generation(), before.filter(|_| is_written), "{case}");
+            assert_eq!(fixture.get("a").is_ok(), is_written, "{case}");
+            assert_eq!(fixture.collect_all(), usize::from(is_written && size != Some(9)), "{case}");
+        }
+    }
+}
+
+#[test]
+fn gc_clears_the_mark_of_a_bucket_delete_that_has_stopped() {
     let fixture = Fixture::new();
-    let collect = || poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
-    let delete = || {
-        poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
-        collect();
-    };
-    fixture.stall(fixture.put_if(ObjectCondition::None, 9, 1), 1, delete).unwrap();
-    collect();
-    poll_once(fixture.objects.find_bucket(&fixture.bucket)).unwrap();
+    // These requests read the record, find no head and no row, and copy and mark the record.
+    fixture.memory.stall_after(Some(5));
+    assert!(fixture.objects.delete_bucket(&fixture.bucket).now_or_never().is_none());
+    fixture.memory.stall_after(None);
+    for is_marked in [true, false] {
+        poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
+        assert_eq!(poll_once(fixture.objects.find_record(&fixture.bucket)).unwrap().0.is_marked, is_marked);
+        fixture.memory.advance(2 * READERS_MS);
+    }
 }
 
 #[test]

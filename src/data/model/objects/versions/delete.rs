@@ -38,7 +38,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Destroys one version or marker, unless `check` fails for the head.
-    pub(super) async fn delete_version_if(
+    pub(in crate::objects) async fn delete_version_if(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         id: VersionId,
