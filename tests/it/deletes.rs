@@ -149,6 +149,23 @@ fn record_that_one_of_two_replicas_loses_is_restored() {
     wait_for_copies(&cluster, "both owners have the value", |copy| copy["versions"][0]["tombstone"] == false);
 }
 
+#[test]
+#[ignore = "system"]
+fn i47_put_counts_a_hint_only_if_a_second_node_misses_the_owners_too() {
+    let cluster = ProxiedCluster::start();
+    let ([first, second, third], _) = owners_and_fallback(&cluster);
+    let http = cluster.http(first);
+    let majority = ProxiedCluster::peers(&[second, third]);
+    cluster.proxy.cut(&ProxiedCluster::peers(&[first]), &majority);
+    http.put(ITEM, None, b"refused").expect(503);
+
+    let others: Vec<usize> = (0..5).filter(|node| ![second, third].contains(node)).collect();
+    cluster.proxy.cut(&ProxiedCluster::peers(&others), &majority);
+    let reply = poll("a put is acknowledged without a majority", || http.put(ITEM, None, b"hinted"))
+        .until(|reply| reply.status == 200);
+    assert_eq!(reply.json()["stored"]["primaries"], 1, "{reply}");
+}
+
 /// A fallback node overwrites its own writes, so the owners never see some of its dots.
 #[test]
 #[ignore = "system"]

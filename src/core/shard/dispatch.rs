@@ -32,7 +32,9 @@ use crate::purge::{EpochConfirmation, Purger};
 use crate::rebalance::Rebalancer;
 use crate::recheck::Recheck;
 use crate::registers::{Acceptor, RegisterCoordinator, accept_guess};
-use crate::replica::{AntiEntropyServer, EmptyPartitions, ReplicaReader, ReplicaWriter, Scans, accept_usage};
+use crate::replica::{
+    AntiEntropyServer, EmptyPartitions, ReplicaReader, ReplicaWriter, Scans, Witness, accept_probe, accept_usage,
+};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter};
 use crate::snapshots::{Pins, SnapshotCoordinator};
 use crate::transfer::PartitionTransfer;
@@ -90,6 +92,7 @@ pub(crate) struct Dispatcher {
     acceptor: Acceptor,
     replica_reads: ReplicaReader,
     replica_writes: ReplicaWriter,
+    witness: Witness,
     pub(crate) scans: Scans,
     empty_partitions: EmptyPartitions,
     pub(crate) feed_polls: FeedPolls,
@@ -122,6 +125,7 @@ impl Dispatcher {
             acceptor: Acceptor::default(),
             replica_reads: ReplicaReader::default(),
             replica_writes: ReplicaWriter::default(),
+            witness: Witness::default(),
             scans: Scans::default(),
             empty_partitions: EmptyPartitions::default(),
             feed_polls: FeedPolls::new(&env.view),
@@ -310,6 +314,10 @@ impl Dispatcher {
             Some(Kind::PreRead) => self.replica_reads.accept_pre_read(cx, source, &frame),
             Some(Kind::Merge) => self.replica_writes.accept_merge(cx, source, &frame),
             Some(Kind::Hint) => self.replica_writes.accept_hint(cx, source, frame),
+            Some(Kind::Witness) => self.witness.accept(cx, source, frame),
+            Some(Kind::Probe) => {
+                self.write_queue.check_progress().and_then(|()| accept_probe(cx, source, &frame.header))
+            }
             Some(Kind::Compare) => AntiEntropyServer::accept_compare(cx, source, frame),
             Some(Kind::Diff) => self.anti_entropy_server.accept_diff(cx, source, frame),
             Some(Kind::Page) => self.anti_entropy_server.accept_page(cx, source, frame),
@@ -361,6 +369,11 @@ impl Dispatcher {
         if let Correlation::EmptyPartitions(id) = correlation {
             return self.empty_partitions.handle_response(cx, peer, id, Some(&frame));
         }
+        if let Correlation::Probe(id) = correlation {
+            let now = cx.now().instant;
+            cx.env_mut().probes.handle_reply(now, peer, id, &frame);
+            return self.witness.poll(cx);
+        }
         if frame.kind() == Some(Kind::Timings) {
             return self.requests.handle_timings(cx, peer, &frame);
         }
@@ -385,7 +398,10 @@ impl Dispatcher {
             self.rebalancer.handle_config_reply(cx, peer, &frame);
         }
         match correlation {
-            Correlation::Feed(_) | Correlation::Snapshot(_) | Correlation::EmptyPartitions(_) => {
+            Correlation::Feed(_)
+            | Correlation::Snapshot(_)
+            | Correlation::EmptyPartitions(_)
+            | Correlation::Probe(_) => {
                 unreachable!("handled above")
             }
             Correlation::Operation(_) | Correlation::Forward(_) => self.requests.handle_reply(cx, peer, frame),
@@ -412,6 +428,8 @@ impl Dispatcher {
             Correlation::Feed(id) => self.feed_polls.handle_response(cx.env_mut(), peer, id, None),
             Correlation::Snapshot(call) => self.snapshots.handle_response(cx, call, None),
             Correlation::EmptyPartitions(id) => self.empty_partitions.handle_response(cx, peer, id, None),
+            // A queue that was full for a moment says nothing about the peer. The probe times out.
+            Correlation::Probe(_) => {}
             Correlation::Handoff(_) => Handoff::handle_failure(cx, peer),
         }
     }
@@ -465,6 +483,7 @@ impl Dispatcher {
         let requests = requests.chain(local.item_waits.next_wake()).chain(self.empty_partitions.next_wake());
         let requests = requests.chain(self.snapshots.next_wake()).chain(self.pins.next_wake(env.config.pin_lease));
         let requests = requests.chain(self.write_queue.next_wake());
+        let requests = requests.chain(env.probes.next_wake()).chain(self.witness.next_wake());
         if !env.admitted {
             return requests.min();
         }
@@ -492,6 +511,8 @@ impl Dispatcher {
         let now = cx.now().instant;
         let input = std::mem::replace(&mut self.input, TurnInput::None);
         self.poll_write_queue(cx);
+        cx.env_mut().poll_probes(now);
+        self.witness.poll(cx);
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
         self.registers.handle_tick(cx);
@@ -613,7 +634,7 @@ impl Dispatcher {
         match ticket {
             Ticket::Operation(_) | Ticket::Rebalance(_) | Ticket::PurgeEpoch(_) | Ticket::Damage | Ticket::Prefetch => {
             }
-            Ticket::Request(id) => self.requests.handle_local_read(cx, item, id, copy),
+            Ticket::Request(id) => self.requests.handle_local_read(cx, id, copy),
             Ticket::RequestHint(id) => self.requests.handle_hint_read(cx, id, item.key, copy),
             Ticket::ReplicaRead(id) => self.replica_reads.handle_local_read(cx, item, id, copy),
             Ticket::ReplicaWrite(id) => self.replica_writes.handle_local_read(cx, item, id, copy),

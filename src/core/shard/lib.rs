@@ -34,7 +34,7 @@
 //! | `requests` | Coordination of client requests |
 //! | `quorum` | Quorum decisions for one get or put (Dynamo 4.5) |
 //! | `registers` | Paxos rounds and votes for linearizable items |
-//! | `replica` | Handling of peer requests (reads, merges and comparisons), scans and inspection |
+//! | `replica` | Handling of peer requests (reads, merges, probes and comparisons), scans and inspection |
 //! | `feed_polls` | Long polls of the feed log, for watches |
 //! | `handoff` | Delivery of hints to their targets (Dynamo 4.6) |
 //! | `key_hints` | Storage and delivery of the keys whose writes another owner has missed |
@@ -473,6 +473,7 @@ impl Shard {
     pub fn handle_peer(&mut self, now: Now, peer: PeerIndex, up: bool, storage: &mut dyn Storage) {
         let was_up = self.env.peers.is_up(peer);
         self.env.peers.set_up(peer, up);
+        self.env.probes.forget(peer);
         // A broken link loses the frames in transit, even if the peer already counted as down.
         if !up || self.env.peers.is_up(peer) != was_up {
             self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_peer(cx, peer));
@@ -623,12 +624,16 @@ impl Shard {
         for waiters in self.local.finish_commit(sequence) {
             self.wake_waiters(now, waiters, storage);
         }
+        if self.local.durability().delays_acks() {
+            self.env.probes.fsync_awaited_since.get_or_insert(now.instant);
+        }
         self.local.durability().wants_fsync()
     }
 
     /// Records that all commits up to `sequence` are fsynced, and resumes the operations that waited for them.
     pub fn handle_durable(&mut self, now: Now, sequence: u64, storage: &mut dyn Storage) {
         while let Some(waiters) = self.local.durability_mut().next_durable(sequence) {
+            self.env.probes.fsync_awaited_since = self.local.durability().delays_acks().then_some(now.instant);
             self.wake_waiters(now, waiters, storage);
         }
     }

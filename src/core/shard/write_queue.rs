@@ -79,6 +79,11 @@ impl WriteQueue {
         self.replicated.is_empty() && self.new.is_empty()
     }
 
+    /// Fails as overloaded if no write can start at all.
+    pub(crate) fn check_progress(&self) -> Result<(), Failure> {
+        if self.limit == Some(0) { Err(stall_failure()) } else { Ok(()) }
+    }
+
     /// Returns the request unless it now waits.
     pub(crate) fn push_request(&mut self, cx: &ShardContext<'_>, source: Source, frame: Request) -> Option<Request> {
         if self.limit.is_none() && self.is_empty() {

@@ -140,6 +140,9 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::MergeReply
         | Kind::Hint
         | Kind::HintReply
+        | Kind::Witness
+        | Kind::WitnessReply
+        | Kind::Probe
         | Kind::RangeDigest
         | Kind::RangeDigestReply
         | Kind::Compare

@@ -294,6 +294,12 @@ kinds! {
     EmptyPartitions = 132 => Table(TableOperation::Scan),
     /// A list of partitions in ascending order, or [`super::EmptyCopies`] if the request was forwarded.
     EmptyPartitionsReply = 133 => REPLY,
+    /// Asks a node whether it can use the owners that a sloppy quorum lacks: a [`super::WitnessRequest`].
+    Witness = 134 => NODES,
+    /// A [`super::WitnessReply`].
+    WitnessReply = 135 => REPLY,
+    /// Checks whether an owner can acknowledge writes. The reply is a [`Kind::Pong`], which waits as a write would.
+    Probe = 136 => NODES,
 }
 
 impl Kind {

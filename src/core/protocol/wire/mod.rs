@@ -38,6 +38,7 @@ mod trace;
 mod update;
 mod usage;
 mod vote;
+mod witness;
 
 pub use activity::{
     ClientInterface, DynamoDbCounts, NodeActivity, RequestCounts, RequestOutcome, RequestSample, SAMPLE_INTERVAL,
@@ -97,6 +98,7 @@ pub use usage::{
     decode_usage_reply,
 };
 pub use vote::{PeekRequest, PrepareRequest, Vote};
+pub use witness::{WitnessReply, WitnessRequest};
 
 #[cfg(test)]
 mod tests;
@@ -131,6 +133,8 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         MergeRequest::decode(body.clone()).is_ok_and(|merge| Siblings::decode(&merge.record).is_ok()),
         MergeReplies::decode(body.clone()).is_ok(),
         HintRequest::decode(body.clone()).is_ok_and(|hint| Siblings::decode(&hint.record).is_ok()),
+        WitnessRequest::decode(body.clone()).is_ok(),
+        WitnessReply::decode(body.clone()).is_ok(),
         CompareRequest::decode(body.clone()).is_ok(),
         CompareReply::decode(body.clone()).is_ok(),
         DiffRequest::decode(body.clone()).is_ok(),

@@ -5,7 +5,7 @@
 
 /// The bit that marks the correlation ID of a forwarded client request.
 pub(crate) const FORWARD_BIT: u64 = 1 << 63;
-/// The bit that marks the correlation ID of a hint delivery or a read repair.
+/// The bit that marks the correlation ID of a hint delivery.
 const HANDOFF_BIT: u64 = 1 << 62;
 /// The bit that marks the correlation ID of a background request to another owner.
 const RPC_BIT: u64 = 1 << 61;
@@ -21,6 +21,8 @@ const FEED_BIT: u64 = 1 << 58;
 const SNAPSHOT_BIT: u64 = 1 << 57;
 /// The bit that, together with `RANGE_BITS`, marks the correlation ID of a search for empty partitions.
 const EMPTY_BIT: u64 = 1 << 56;
+/// The bit that, together with `RANGE_BITS`, marks the correlation ID of a probe.
+const PROBE_BIT: u64 = 1 << 55;
 
 /// A decoded correlation ID, which identifies the state machine and request that a response belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,9 +43,11 @@ pub(crate) enum Correlation {
     Snapshot(u64),
     /// A request of a search for empty partitions, with its ID.
     EmptyPartitions(u64),
+    /// A probe of an owner, with its ID.
+    Probe(u64),
     /// A background request, such as one for anti-entropy or for repairing a corrupt item, with its RPC ID.
     Rpc(u64),
-    /// A hint delivery, with its ID. ID 0 marks a request whose response is ignored.
+    /// A hint delivery, with its ID.
     Handoff(u64),
 }
 
@@ -59,6 +63,7 @@ impl Correlation {
             RANGE_BITS if correlation & FEED_BIT != 0 => Self::Feed(correlation & (FEED_BIT - 1)),
             RANGE_BITS if correlation & SNAPSHOT_BIT != 0 => Self::Snapshot(correlation & (SNAPSHOT_BIT - 1)),
             RANGE_BITS if correlation & EMPTY_BIT != 0 => Self::EmptyPartitions(correlation & (EMPTY_BIT - 1)),
+            RANGE_BITS if correlation & PROBE_BIT != 0 => Self::Probe(correlation & (PROBE_BIT - 1)),
             RANGE_BITS => Self::Range(correlation & !RANGE_BITS),
             RPC_BIT => Self::Rpc(correlation & (RPC_BIT - 1)),
             HANDOFF_BIT => Self::Handoff(correlation & (RPC_BIT - 1)),
@@ -89,6 +94,11 @@ impl Correlation {
     /// Returns the correlation ID for a request of a search for empty partitions.
     pub(crate) const fn empty_partitions(id: u64) -> u64 {
         RANGE_BITS | EMPTY_BIT | id
+    }
+
+    /// Returns the correlation ID for a probe.
+    pub(crate) const fn probe(id: u64) -> u64 {
+        RANGE_BITS | PROBE_BIT | id
     }
 
     /// Returns the correlation ID for a background request.

@@ -34,7 +34,7 @@ counters! {
     replica_reads: u64,
     /// Number of merge requests handled for peers.
     replica_merges: u64,
-    /// Number of strict reads that found differing replicas and wrote the merged result back before replying.
+    /// Number of reads that found differing replicas and wrote the merged result back before replying.
     write_backs: u64 => "quorate_write_backs_total",
     /// Number of writes without a causal context that proceeded without a quorum read of the old versions.
     overwrites_without_read_quorum: u64 => "quorate_overwrites_without_read_quorum_total",

@@ -241,6 +241,21 @@ pub enum InjectedBug {
     FailWithoutForwarding,
     /// Violates I7 (acknowledgments are accurate): a sloppy request for a strict table stays sloppy.
     IgnoreStrictTable,
+    /// Violates I47 (one node cannot make a quorum sloppy): a coordinator asks no witness.
+    CoordinatorDecidesAlone,
+    /// Violates I47 (one node cannot make a quorum sloppy): a coordinator does not probe the owners itself.
+    WitnessDecidesAlone,
+    /// Violates I47 (one node cannot make a quorum sloppy): a suspicion of the failure detector replaces a probe.
+    ProbeTrustsDetector,
+    /// Violates I47 (one node cannot make a quorum sloppy): an attempt is stored unchecked without a witness.
+    UncheckedWithoutWitness,
+    /// Violates I47 (one node cannot make a quorum sloppy): a get counts hints without a witness.
+    ReadWithoutWitness,
+    /// Violates I47 (one node cannot make a quorum sloppy): a sloppy get gives up its write-back without a witness.
+    WriteBackWithoutWitness,
+    /// Violates I47 (one node cannot make a quorum sloppy): an update that has not read its record is stored although
+    /// a quorum has answered its pre-read.
+    BlindUpdateWithQuorum,
     /// Violates I23 (a healthy majority serves): an owner with a wrong clock serves expired linearizable items, and the
     /// other owners leave their deletion to it.
     ExpiryNeedsFirstOwner,

@@ -13,6 +13,7 @@ mod link_mesh;
 mod output;
 mod owners;
 mod peers;
+mod probes;
 mod request_stats;
 mod table_rules;
 mod throttle;
@@ -32,6 +33,7 @@ pub use link_mesh::LinkMesh;
 pub(super) use output::TurnSize;
 pub use output::{Now, Output, Source, SourceId};
 pub(super) use owners::Owners;
+pub(super) use probes::OwnerStatus;
 pub use request_stats::{PEERS_MAX, RequestStats, Verb, VerbStats};
 pub(super) use throttle::Throttle;
 pub(super) use tickets::{Ticket, TicketTable};
@@ -63,6 +65,7 @@ use self::contention::Contention;
 use self::deadline::{budget_of, kind_label};
 use self::owners::PartitionTable;
 use self::peers::Peers;
+use self::probes::OwnerProbes;
 use self::request_stats::SentRequests;
 use self::timelines::Timelines;
 use crate::anti_entropy::ExchangePair;
@@ -127,6 +130,7 @@ pub(crate) struct ShardEnv {
     pub(crate) view: Arc<View>,
     pub(crate) rng: Xoshiro256PlusPlus,
     pub(crate) peers: Peers,
+    pub(crate) probes: OwnerProbes,
     partition_table: PartitionTable,
     /// The outgoing messages and storage commands of the current event loop iteration. They are held back until the
     /// iteration's writes are committed.
@@ -176,6 +180,7 @@ impl ShardEnv {
             config,
             rng: Xoshiro256PlusPlus::from_seed(seed),
             peers: Peers::new(view.nodes().len()),
+            probes: OwnerProbes::default(),
             view,
             partition_table,
             outbox: Vec::new(),

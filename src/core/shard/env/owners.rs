@@ -125,6 +125,11 @@ impl Owners {
         self.current
     }
 
+    /// Returns the positions of the owners in each replica set, starting with the current one.
+    pub(crate) fn replica_sets(&self) -> impl Iterator<Item = SlotSet> {
+        std::iter::once(self.current).chain(self.pending())
+    }
+
     /// Returns the positions of the owners in each pending replica set.
     pub(super) fn pending(&self) -> impl Iterator<Item = SlotSet> {
         self.pending.into_iter().filter(|replica_set| replica_set.count() > 0)

@@ -70,6 +70,11 @@ impl Peers {
         self.states.get(peer.as_index()).is_some_and(|state| state.up && !state.unreachable)
     }
 
+    /// Returns whether the link to `peer` is up, whatever the failure detector says.
+    pub(crate) fn is_connected(&self, peer: PeerIndex) -> bool {
+        self.states.get(peer.as_index()).is_some_and(|state| state.up)
+    }
+
     /// Records that a request that expects a response was sent to `peer`.
     pub(crate) fn record_request(&mut self, peer: PeerIndex, now: Instant) {
         if let Some(state) = self.states.get_mut(peer.as_index()) {

@@ -138,6 +138,11 @@ impl DurabilityQueue {
         !self.unsynced_commits.is_empty()
     }
 
+    /// Returns whether the acknowledgment of a new write would wait for an fsync that has already been requested.
+    pub(crate) fn delays_acks(&self) -> bool {
+        self.is_sync() && self.wants_fsync()
+    }
+
     /// Records that all commits up to `sequence` are fsynced, and returns the waiters of the oldest such commit. Call
     /// repeatedly until it returns `None`.
     pub(crate) fn next_durable(&mut self, sequence: u64) -> Option<Vec<Waiter>> {

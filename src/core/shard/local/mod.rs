@@ -300,7 +300,7 @@ impl ShardContext<'_> {
         })
     }
 
-    /// Merges an item from a read repair or a partition transfer into the local copy, if there is enough space.
+    /// Merges an item from a partition transfer into the local copy, if there is enough space.
     pub(crate) fn repair(
         &mut self,
         address: &Address,

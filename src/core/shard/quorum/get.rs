@@ -43,6 +43,14 @@ pub(crate) enum ReplicaRead {
     Unknown,
 }
 
+impl ReplicaRead {
+    /// Returns whether the reply counts toward R.
+    #[must_use]
+    pub(crate) const fn counts(&self) -> bool {
+        matches!(self, Self::Full { unverified: false, .. } | Self::Header { unverified: false, .. })
+    }
+}
+
 /// The coordinator's next action once a read quorum is met or has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum GetResponse {
@@ -63,15 +71,6 @@ pub(crate) enum GetResponse {
     },
 }
 
-/// The read repair that remains after the coordinator has replied to a get.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum GetFinalAction {
-    /// No replica needs read repair.
-    Nothing,
-    /// The listed replicas returned stale copies and need read repair.
-    Repair(Vec<Slot>),
-}
-
 /// The state machine that counts and merges the replicas' replies to one read.
 #[derive(Debug, Clone)]
 pub(crate) struct ReadQuorum {
@@ -89,6 +88,8 @@ pub(crate) struct ReadQuorum {
     fallbacks_expected: bool,
     /// Whether other nodes may count in place of failed owners (see [`Self::with_substitutes`]).
     has_substitutes: bool,
+    /// The owners that count only through the hint of a fallback.
+    substituted: SlotSet,
 }
 
 /// One replica's recorded reply to a read, and whether it counts toward R.
@@ -121,6 +122,7 @@ impl ReadQuorum {
             fetches: Vec::new(),
             fallbacks_expected: false,
             has_substitutes: false,
+            substituted: SlotSet::default(),
             quorums,
         }
     }
@@ -174,6 +176,7 @@ impl ReadQuorum {
             ReplicaRead::Header { .. } => return,
         };
         self.fetches.retain(|fetch| fetch.from != slot);
+        self.substituted.remove(slot);
         self.replies
             .iter_mut()
             .filter(|(reply_slot, _)| *reply_slot == slot)
@@ -258,9 +261,10 @@ impl ReadQuorum {
         merge_into(&mut self.fallback_merged, item, self.policy);
         merge_into(&mut self.merged, item, self.policy);
         if self.has_substitutes
-            && let Some((_, recorded)) = self.replies.iter_mut().find(|(_, recorded)| !recorded.counts)
+            && let Some((slot, recorded)) = self.replies.iter_mut().find(|(_, recorded)| !recorded.counts)
         {
             recorded.counts = true;
+            self.substituted.insert(*slot);
         }
     }
 
@@ -307,6 +311,15 @@ impl ReadQuorum {
         (counting, uncounted)
     }
 
+    /// Returns the owners whose own replies count toward R, and those whose replies do not. An owner that has yet to
+    /// deliver values of the merged item is neither.
+    #[must_use]
+    pub(crate) fn classify_owners(&self) -> (SlotSet, SlotSet) {
+        let (counting, uncounted) = self.classify_slots();
+        let fetching = if self.is_complete() { SlotSet::default() } else { self.fetching().collect() };
+        (counting.difference(self.substituted).difference(fetching), uncounted.union(self.substituted))
+    }
+
     /// Returns whether the read quorum is met, pending or failed.
     #[must_use]
     pub(crate) fn status(&self) -> QuorumStatus {
@@ -348,11 +361,10 @@ impl ReadQuorum {
         }
     }
 
-    /// Returns the read repair needed by the replicas that have replied.
+    /// Returns the replicas whose replies differ from the merged item.
     #[must_use]
-    pub(crate) fn final_action(&self) -> GetFinalAction {
-        let stale = self.slots_where(|item| !item.same_metadata(&self.merged));
-        if stale.is_empty() { GetFinalAction::Nothing } else { GetFinalAction::Repair(stale) }
+    pub(crate) fn stale(&self) -> Vec<Slot> {
+        self.slots_where(|item| !item.same_metadata(&self.merged))
     }
 
     fn slots_where(&self, predicate: impl Fn(&Siblings) -> bool) -> Vec<Slot> {

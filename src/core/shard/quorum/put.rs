@@ -167,6 +167,12 @@ impl WriteQuorum {
         self.stored.contains(slot)
     }
 
+    /// Returns the owners that have acknowledged the write, and those that have failed it.
+    #[must_use]
+    pub(crate) const fn classify_owners(&self) -> (SlotSet, SlotSet) {
+        (self.stored, self.unknown)
+    }
+
     /// Returns whether a fallback has stored the write as a hint for the given owner.
     #[must_use]
     pub(crate) const fn is_hinted(&self, slot: Slot) -> bool {

@@ -54,7 +54,7 @@ fn equal_replies_need_no_write_back() {
     get.add_result(slot(2), copy(item(1)));
     assert_eq!(get.status(), QuorumStatus::Met);
     assert_eq!(get.response(), GetResponse::Reply);
-    assert_eq!(get.final_action(), GetFinalAction::Nothing);
+    assert_eq!(get.stale(), []);
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn differing_replies_require_write_back() {
     newer.add_result(slot(0), copy(Siblings::default()));
     newer.add_result(slot(1), copy(item(2)));
     assert_eq!(newer.response(), GetResponse::Store { holders: vec![slot(1)] });
-    assert_eq!(newer.final_action(), GetFinalAction::Repair(vec![slot(0)]));
+    assert_eq!(newer.stale(), [slot(0)]);
 }
 
 #[test]
@@ -411,7 +411,7 @@ proptest! {
         prop_assert!(mixed.is_complete());
         prop_assert_eq!(mixed.merged(), full.merged());
         prop_assert_eq!(mixed.response(), full.response());
-        prop_assert_eq!(mixed.final_action(), full.final_action());
+        prop_assert_eq!(mixed.stale(), full.stale());
     }
 
     /// A header does not count if its sender cannot deliver the values.

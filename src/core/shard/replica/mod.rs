@@ -10,11 +10,13 @@ mod empty_partitions;
 mod merge;
 mod scan;
 mod usage;
+mod witness;
 pub(super) use compare::AntiEntropyServer;
 pub(super) use empty_partitions::EmptyPartitions;
 pub(super) use merge::ReplicaWriter;
 pub(super) use scan::{Scans, range_of};
 pub(super) use usage::accept_usage;
+pub(super) use witness::{Witness, accept_probe};
 
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{HEADER_THRESHOLD_BYTES, ItemKey, UnreadableCopy};

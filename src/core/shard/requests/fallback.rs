@@ -9,8 +9,8 @@
 //! 2. The owner has not replied within about three times its p99 round-trip time, and the write still lacks W copies.
 //! 3. The write succeeded without the owner, and the owner has not replied by the request's deadline.
 //!
-//! Hints are sent for both strict and sloppy puts, but they count toward W only for sloppy ones. Only sloppy requests
-//! read from fallbacks.
+//! Hints are sent for both strict and sloppy puts, but they count toward W only for sloppy ones that have a witness
+//! (see `witness`). Only sloppy requests read from fallbacks.
 //!
 //! If no owner answers a sloppy request at all, the node that received it coordinates it and uses a hint as its local
 //! copy. See `RequestCoordinator::coordinate_as_fallback` and I2 (fallbacks coordinate last).

@@ -11,7 +11,8 @@
 //!    may be true only for that owner. The node still accepts a late reply from an earlier one.
 //! 4. If no owner answers a sloppy request, the node coordinates the request itself: I2 (fallbacks coordinate last).
 //!    Any other request fails when all owners have failed or its deadline passes. Fallback coordination is only for
-//!    owners that cannot be reached, so it is ruled out once an owner has returned an error.
+//!    owners that cannot be reached, so it is ruled out once an owner has returned an error, and waits while an owner
+//!    that has the request answers probes.
 //!
 //! A request also moves on before its timeout if the owner has paused, and a read as soon as the next owner ranks
 //! better (see `quorate_protocol::latency`): I37 (pauses delay no other node).
@@ -27,6 +28,7 @@
 //! configuration, because the two nodes disagree about the owners. If no other owner serves the request, the request
 //! waits for the configurations to converge and is then sent again (see `restart`).
 
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::latency::{Congestion, Distance, POSTPONEMENT, PeerRank, WaitingRequest};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
@@ -40,7 +42,8 @@ use quorate_protocol::wire::{
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
 use super::replicate::Replicator;
 use super::timers::TimerKind;
-use crate::env::{InjectedBug, Output, Source, deadline_of};
+use super::witness::PROBE_POLL_INTERVAL;
+use crate::env::{InjectedBug, Output, OwnerStatus, Source, deadline_of};
 use crate::local::{ShardContext, ShardEvent};
 
 /// Timeout for a forwarded request, as a multiple of the timeout for a single replica request. It is longer because the
@@ -279,7 +282,7 @@ impl Forwarder {
         // An owner that returned an error is reachable, and the client should see that error. Fallback coordination is
         // only for owners that cannot be reached.
         let has_time = forward.deadline.since(now.instant) >= ATTEMPT_TIME_MIN;
-        if forward.strictness == Strictness::Sloppy && forward.last_failure.is_none() && has_time {
+        if allows_fallback(&forward) && has_time {
             self.undelivered.push(forward);
             return;
         }
@@ -409,15 +412,19 @@ impl Forwarder {
         let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
         // The timer may be that of an earlier attempt.
         let now = cx.now().instant;
-        if now < forward.timeout_at || !has_alternative(forward, cx) {
+        if now < forward.timeout_at || !has_candidate(forward, cx) && !allows_fallback(forward) {
             return;
         }
-        if !waits_for_link(forward, cx) {
+        let delay = if waits_for_link(forward, cx) {
+            cx.env_mut().ping(forward.peer, forward.partition, now);
+            POSTPONEMENT
+        } else if has_alternative(forward, cx) {
             return self.try_next_owner(replicator, cx, id);
-        }
-        cx.env_mut().ping(forward.peer, forward.partition, now);
-        forward.timeout_at = now.after(POSTPONEMENT);
-        replicator.in_flight.set_timer(now.after(POSTPONEMENT), id, TimerKind::ReplicaTimeout);
+        } else {
+            PROBE_POLL_INTERVAL
+        };
+        forward.timeout_at = now.after(delay);
+        replicator.in_flight.set_timer(now.after(delay), id, TimerKind::ReplicaTimeout);
     }
 }
 
@@ -446,9 +453,25 @@ fn has_candidate(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
     forward.candidates.iter().any(|peer| cx.env().peers.is_up(*peer))
 }
 
-/// Returns whether another owner can be tried, or this node may coordinate the request as a fallback.
-fn has_alternative(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
-    has_candidate(forward, cx) || (forward.strictness == Strictness::Sloppy && forward.last_failure.is_none())
+/// Returns whether this node may coordinate a request as a fallback if no owner answers.
+fn allows_fallback(forward: &ForwardedRequest) -> bool {
+    forward.strictness == Strictness::Sloppy && forward.last_failure.is_none()
+}
+
+/// Returns whether another owner can be tried, or this node should now coordinate the request as a fallback.
+///
+/// A fallback would drop the reply of an owner that is merely late, and would have no witness against that owner. All
+/// owners are probed as soon as one is late, so that their timeouts and their probes overlap.
+fn has_alternative(forward: &ForwardedRequest, cx: &mut ShardContext<'_>) -> bool {
+    let mut is_fallback_due = allows_fallback(forward);
+    if is_fallback_due && cx.env().view.formats.enables(GatedFix::Witness) {
+        let now = cx.now().instant;
+        for peer in forward.candidates.iter().chain(&forward.unanswered) {
+            is_fallback_due &= cx.env_mut().probe(*peer, forward.partition, now) == OwnerStatus::Unusable
+                || !forward.unanswered.contains(peer);
+        }
+    }
+    is_fallback_due || has_candidate(forward, cx)
 }
 
 /// Returns the failure of a request whose owners are all down or shutting down.

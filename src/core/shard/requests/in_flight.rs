@@ -31,6 +31,7 @@ use slab::Slab;
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation, OperationStage};
 use super::timers::{RequestTimers, TimerKind};
+use super::witness::WitnessState;
 use crate::env::{FORWARD_BIT, RETRY_AFTER};
 
 /// The maximum number of unanswered requests in one shard. Further requests are rejected as overloaded.
@@ -197,11 +198,12 @@ impl InFlightRequests {
 
     /// Gives an operation a new ID and returns it, so that replies and timers with the old ID no longer match.
     ///
-    /// Only the deadline timer is set again under the new ID.
+    /// Only the deadline timer is set again under the new ID, and a witness has to be asked again.
     pub(super) fn reassign_id(&mut self, id: u64) -> Option<u64> {
         let new_id = make_id(slab_index(id), self.allocate_tag());
         let operation = self.get_mut(id)?;
         operation.id = new_id;
+        operation.witness = WitnessState::default();
         let deadline = operation.deadline;
         self.set_timer(deadline, new_id, TimerKind::Deadline);
         Some(new_id)

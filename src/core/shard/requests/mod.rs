@@ -20,6 +20,7 @@
 //!   fallback that substitutes for it count only once.
 //! - **Fallback**: a node that does not own the partition but accepts a write for an unreachable owner. A *sloppy*
 //!   request counts fallbacks toward its quorum, and a *strict* request counts only owners.
+//! - **Witness**: a second node that must find a majority of the owners unusable before a fallback counts.
 //! - **Hint**: the copy of an item that a fallback keeps until it can deliver it to the owner.
 //! - **Dot**: the unique identifier of a version. It consists of an *actor*, a random ID that the coordinator uses for
 //!   the partition, and that actor's counter. The coordinator *mints* a dot for each new write.
@@ -68,8 +69,7 @@
 //! 3. **Merge.** `ReadCoordinator::poll_read` waits for R usable replies, which `ReadQuorum` merges. For a large item,
 //!    peers send only the item header (its metadata), and the coordinator then fetches any values that it lacks.
 //! 4. **Repair and reply.** `ReadCoordinator::complete_read` returns the live versions and a context. If the replies
-//!    differed, a strict get first stores the merged item on W owners (*write-back*). A sloppy get sends it to the
-//!    stale owners without waiting for them (*read repair*).
+//!    differed, it first stores the merged item on W owners (*write-back*).
 //!
 //! # Invariants
 //!
@@ -82,7 +82,8 @@
 //! - I7 (acknowledgments are accurate): a copy counts toward W only once it is committed and, with `sync` durability,
 //!   fsynced.
 //! - I8 (deletes are permanent): a write is stamped above the cut, and hints keep the purge epoch of their data.
-//! - I9 (strict reads are monotonic): a strict get completes its write-back before it replies.
+//! - I9 (strict reads are monotonic): a get completes its write-back before it replies.
+//! - I47 (one node cannot make a quorum sloppy): a request does without a majority of the owners only with a witness.
 //! - H2 (quorums are joint): while a partition moves, a request needs a quorum in the current replica set and in every
 //!   pending one.
 //!
@@ -91,7 +92,8 @@
 //! # Limitations
 //!
 //! - A write ID is remembered for a limited time, after which a retry is a new write (see `idempotency`).
-//! - A sloppy get is not monotonic. Any get can miss an acknowledged sloppy put whose copies are still hints.
+//! - While a majority of the owners is unusable, a sloppy get is not monotonic. Until the hints of that time are
+//!   delivered, any get can miss an acknowledged sloppy put.
 //! - Last-writer-wins tables depend on the nodes' wall clocks (see `lww`).
 //!
 //! # Submodules
@@ -111,8 +113,9 @@
 //! | `write`       | Creating the new version and applying it to the local copy                     |
 //! | `replicate`   | Sending an item to its owners, counting acknowledgments and ending the request |
 //! | `fallback`    | Choosing fallbacks and sending them hints and reads                            |
+//! | `witness`     | The check before a sloppy request does without a majority of the owners        |
 //! | `reply`       | Replies and quorum errors for the client                                       |
-//! | `read`        | Quorum reads, write-back and read repair                                       |
+//! | `read`        | Quorum reads and write-backs                                                   |
 //! | `touch`       | Changing only the expiry of an item                                            |
 //! | `fanout`      | Choosing the replicas to read from, and hedging                                |
 //! | `range`       | Range reads, which have their own state machine (`RangeCoordinator`)           |
@@ -137,6 +140,7 @@ mod restart;
 mod timers;
 mod touch;
 mod validate;
+mod witness;
 mod write;
 mod write_order;
 
@@ -167,13 +171,13 @@ use self::operation::{
     ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PreRead, PutStage, PutState,
     ReadPurpose,
 };
-use self::overwrite::{is_pre_read_stale, needs_pre_read, set_pre_read_deadline};
+use self::overwrite::{is_pre_read_stale, needs_pre_read, set_pre_read_deadline, validate_blind_update};
 use self::read::{NextStep, ReadCoordinator};
 use self::replicate::Replicator;
 use self::timers::TimerKind;
 use self::write::{apply_write, covers_context, keeps_unread_value, merge_remote_item, validate_put};
 use crate::env::{Destination, InjectedBug, Source};
-use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, latch_full_failure};
+use crate::local::{LocalCopy, LocalRead, ShardContext, latch_full_failure};
 
 /// The state machine that coordinates or forwards the gets and puts of one shard.
 #[derive(Debug)]
@@ -420,6 +424,9 @@ impl RequestCoordinator {
         {
             return self.forwarder.forward_operation(replicator, cx, id, &reason);
         }
+        if let Err(failure) = validate_blind_update(cx, put) {
+            return replicator.reject(cx, id, &failure);
+        }
         let can_replace_all = put.request.mode.reads_first() && put.stage.checked_pre_read().is_some();
         match apply_write(replicator, cx, id, existing.as_ref(), &mut item) {
             Ok(()) => replicator.poll_write(cx, id),
@@ -516,13 +523,23 @@ impl RequestCoordinator {
             Some(Kind::PreReadReply) => self.reads.handle_pre_read_reply(replicator, cx, peer, &frame),
             Some(Kind::MergeReply) => return replicator.handle_merge_replies(cx, peer, frame),
             Some(Kind::HintReply) => return replicator.handle_hint_reply(cx, peer, &frame),
+            Some(Kind::WitnessReply) => {
+                let id = frame.header.correlation;
+                let Some(operation) = replicator.operation(id) else { return };
+                witness::record_reply(cx.env(), operation, peer, frame);
+                return self.poll_quorum(cx, id);
+            }
             Some(Kind::Error) => {
                 let id = frame.header.correlation;
                 if let Some(operation) = replicator.in_flight.get_mut(id)
-                    && let Ok(Failure { code: FailureCode::DiskFull, message, .. }) =
-                        decode_control(&frame.body, "error")
+                    && let Ok(Failure { code, message, .. }) = decode_control(&frame.body, "error")
                 {
-                    operation.disk_full = Some(message.into());
+                    if witness::is_refusal(code) {
+                        witness::record_refusal(operation, peer);
+                    }
+                    if code == FailureCode::DiskFull {
+                        operation.disk_full = Some(message.into());
+                    }
                 }
                 self.reads.handle_peer_error(replicator, cx, peer, id)
             }
@@ -530,6 +547,16 @@ impl RequestCoordinator {
             // A reply of an unexpected kind counts as no reply, and the deadline still ends the operation.
             _ => return,
         };
+        self.advance(cx, next);
+    }
+
+    /// Checks the quorum of an operation again, because it may have been waiting for a witness or a probe.
+    fn poll_quorum(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let Some(operation) = self.replicator.operation(id) else { return };
+        if operation.write.is_some() {
+            return self.replicator.poll_write(cx, id);
+        }
+        let next = self.reads.poll_read(&mut self.replicator, cx, id);
         self.advance(cx, next);
     }
 
@@ -593,29 +620,19 @@ impl RequestCoordinator {
                 }
                 (TimerKind::ReplicaTimeout, false) => replicator.on_replica_timeout(cx, id),
                 (TimerKind::ReplicaTimeout, true) => self.forwarder.on_owner_timeout(replicator, cx, id),
+                (TimerKind::Witness, _) => self.poll_quorum(cx, id),
             }
             self.coordinate_undelivered(cx);
         }
     }
 
     /// Resumes the operation that was waiting for the pending read `read_id` of a local copy.
-    pub(crate) fn handle_local_read(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        ItemRef { partition, key }: ItemRef<'_>,
-        read_id: u64,
-        local: LocalCopy,
-    ) {
+    pub(crate) fn handle_local_read(&mut self, cx: &mut ShardContext<'_>, read_id: u64, local: LocalCopy) {
         let next = match self.reads.local_reads.remove(read_id) {
             Some(LocalReadPurpose::QuorumRead(id)) => self.reads.on_local_read(&mut self.replicator, cx, id, local),
             Some(LocalReadPurpose::Write(id)) => return self.coordinate_write(cx, id, local),
             Some(LocalReadPurpose::Merge(id)) => return self.replicator.merge_into_local_copy(cx, id, local),
-            Some(LocalReadPurpose::ReadRepair { address, merged, purge_epoch })
-                if cx.env().accepts_epoch(purge_epoch) =>
-            {
-                return cx.repair(&address, ItemRef::new(partition, key), *merged, local, StoreCause::Maintenance);
-            }
-            Some(LocalReadPurpose::ReadRepair { .. }) | None => return,
+            None => return,
         };
         self.advance(cx, next);
     }

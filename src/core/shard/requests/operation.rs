@@ -24,9 +24,10 @@ use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, RequestBody, Step, WriteMode};
 
+use super::witness::WitnessState;
 use crate::env::Verb;
 use crate::env::{InjectedBug, Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
-use crate::local::{ItemRef, ReadNeed, ShardContext, StoredItem};
+use crate::local::{ItemRef, ReadNeed, ShardContext};
 use crate::quorum::{ReadQuorum, Slot, SlotSet, WriteQuorum};
 
 /// A get or put that this shard coordinates.
@@ -77,6 +78,7 @@ pub(crate) struct Operation {
     pub(crate) fallbacks: Vec<u16>,
     /// The message of a replica that had no space, which explains a missed quorum.
     pub(super) disk_full: Option<Box<str>>,
+    pub(super) witness: WitnessState,
     pub(crate) stage: OperationStage,
     /// The bytes that this operation has charged to the shard's memory budget.
     pub(super) charged_bytes: usize,
@@ -120,6 +122,7 @@ impl Operation {
             record: Bytes::new(),
             fallbacks: Vec::new(),
             disk_full: None,
+            witness: WitnessState::default(),
             stage: OperationStage::Pending,
             charged_bytes: 0,
         }
@@ -405,8 +408,6 @@ pub(crate) enum LocalReadPurpose {
     /// The local copy of the item is read so that the versions being sent to the other replicas can be merged into it
     /// too.
     Merge(u64),
-    /// The local copy of the item is read so that it can be repaired with the result of a completed get.
-    ReadRepair { address: Address, merged: Box<StoredItem>, purge_epoch: PurgeEpoch },
 }
 
 /// The reason that a coordinator reads from a quorum: to serve a get, or to prepare a put.
@@ -433,6 +434,8 @@ pub(crate) struct ReadState {
     pub(super) pre_read_deadline: Option<Instant>,
     /// Whether the pre-read has timed out once and has contacted all remaining replicas.
     pub(super) contacted_all: bool,
+    /// Whether the pre-read has timed out for good, so that its put goes on as soon as a witness allows it.
+    pub(super) is_overdue: bool,
     /// The other owners that have answered, whether or not their replies count toward R.
     pub(super) owners_answered: SlotSet,
     /// The number of fallbacks that have answered, with or without a hint.
@@ -463,6 +466,7 @@ impl ReadState {
             fallbacks_pending: 0,
             pre_read_deadline: None,
             contacted_all: false,
+            is_overdue: false,
             owners_answered: SlotSet::default(),
             fallbacks_answered: 0,
             peer_vectors: Vec::new(),

@@ -11,8 +11,9 @@
 //! | Anything else                 | The attempt fails, and stores nothing.                                         |
 //!
 //! Unreachable owners therefore do not block a sloppy put. If they are unresponsive but not known to be down, it
-//! continues after a short wait ([`set_pre_read_deadline`]). A coordinator that is cut off stores nothing, because its
-//! copy would appear long after the client has retried elsewhere ([`has_enough_answers`]).
+//! continues after a short wait ([`set_pre_read_deadline`]), once a witness agrees (see `witness`). A coordinator that
+//! is cut off stores nothing, because its copy would appear long after the client has retried elsewhere
+//! ([`has_enough_answers`]).
 //!
 //! # Concurrent attempts
 //!
@@ -24,8 +25,9 @@
 use core::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::version::{ConflictPolicy, Siblings};
-use quorate_protocol::wire::{Frame, Header, Kind, PreReadRequest, ReadRequest, WriteMode};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, Kind, PreReadRequest, ReadRequest, WriteMode};
 
 use super::operation::{ClientRequest, Operation, PutState, ReadPurpose, ReadState};
 use super::replicate::Replicator;
@@ -119,6 +121,22 @@ pub(super) fn has_enough_answers(cx: &ShardContext<'_>, operation: &Operation) -
         return true;
     }
     operation.read.as_ref().is_some_and(|read| read.answers() >= operation.required())
+}
+
+/// Rejects an update that could not read its record, if a quorum of owners has answered its pre-read.
+///
+/// Such an update does not know the record's expiry. As in a strict table, its client reads again after the conflict.
+pub(super) fn validate_blind_update(cx: &ShardContext<'_>, put: &PutState) -> Result<(), Failure> {
+    if cx.env().has_bug(InjectedBug::BlindUpdateWithQuorum) {
+        return Ok(());
+    }
+    let request = &put.request;
+    let is_blind = request.mode == WriteMode::Patch && request.token.is_empty() && request.consistency.is_sloppy();
+    if is_blind && put.stage.checked_pre_read().is_some() && cx.env().view.formats.enables(GatedFix::Witness) {
+        let message = "cannot update a record without reading it while a quorum of its owners is reachable; retry";
+        return Err(Failure::new(FailureCode::Conflict, message));
+    }
+    Ok(())
 }
 
 /// Returns whether a put must run its pre-read, or run it again, before it is applied.

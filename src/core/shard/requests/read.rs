@@ -12,9 +12,10 @@
 //! 3. **Fetch missing values.** For a large item, peers send only the item header, which lists the versions without
 //!    their values. If the merged item has a value that no reply included, the coordinator fetches it from a replica
 //!    that listed it.
-//! 4. **Reply.** If the replies agree, the coordinator replies directly. If they differ, a sloppy get sends the merged
-//!    item to the stale replicas (read repair) and replies without waiting. A strict get first stores the merged item
-//!    on W owners (write-back), to uphold I9 (strict reads are monotonic).
+//! 4. **Reply.** If the replies agree, the coordinator replies directly. If they differ, it first stores the merged
+//!    item on W owners (write-back), to uphold I9 (strict reads are monotonic).
+//!
+//! A sloppy get may count hints in step 2, and may give up its write-back. Both need a witness (see `witness`).
 //!
 //! With `sync` durability, the coordinator does not use its local copy until that copy is fsynced, so a get never
 //! returns a version that a power failure could still undo.
@@ -40,26 +41,22 @@ use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Consistency, QuorumSize};
 use quorate_protocol::version::{ItemHeader, Siblings};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{
-    Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult, Step,
-};
+use quorate_protocol::wire::{Frame, Kind, PreReadReply, ReadReply, ReadRequest, ReadResult, Step};
 
 use super::fanout::{
     fill_read_quorum, is_receiving_values, schedule_hedge, send_next_read, should_end_fetch, try_hedge_read,
 };
 use super::operation::{ClientRequest, CoordinatorRole, LocalReadPurpose, Operation, PreRead, ReadPurpose, ReadState};
 use super::overwrite::{can_skip_read_quorum, complete_item, has_enough_answers, set_pre_read_deadline};
-use super::replicate::Replicator;
+use super::replicate::{Replicator, WRITE_BACK_WAIT};
 use super::timers::TimerKind;
+use super::witness::{has_enough_owners, needs_witness, record_refusal};
 use crate::env::Verb;
-use crate::env::{Correlation, InjectedBug, Output, Ticket, TicketTable};
+use crate::env::{InjectedBug, Ticket, TicketTable};
 use crate::local::{
-    HintRead, HintReads, IncomingValues, ItemRef, LocalCopy, LocalRead, ReadNeed, ShardContext, StoreCause, StoredItem,
-    decode_header_reply,
+    HintRead, HintReads, IncomingValues, LocalCopy, LocalRead, ReadNeed, ShardContext, decode_header_reply,
 };
-use crate::quorum::{
-    GetFinalAction, GetResponse, QuorumStatus, ReadQuorum, ReplicaAck, ReplicaRead, Slot, WriteQuorum,
-};
+use crate::quorum::{GetResponse, QuorumStatus, ReadQuorum, ReplicaAck, ReplicaRead, Slot, WriteQuorum};
 
 /// Minimum age of a request at which a slow replica is presumed unresponsive, so that the read hedges even if the hedge
 /// budget is exhausted.
@@ -257,6 +254,7 @@ impl ReadCoordinator {
         let id = frame.header.correlation;
         let Some(operation) = replicator.in_flight.get_mut(id) else { return NextStep::Wait };
         operation.purge_epoch = operation.purge_epoch.min(frame.header.purge_epoch);
+        operation.witness.responder = Some(peer);
         // Only owners have a slot, so `None` means that the peer is a fallback.
         let slot = operation.owners.slot_of(peer);
         if let Some(slot) = slot
@@ -300,6 +298,9 @@ impl ReadCoordinator {
             Ok(ReadReply { result: ReadResult::Unreadable | ReadResult::Corrupt | ReadResult::Lost(_), .. })
             | Err(_) => ReplicaRead::Unknown,
         };
+        if !reply.counts() && operation.write.is_none() {
+            record_refusal(operation, peer);
+        }
         match (slot, reply) {
             (Some(slot), reply) => self.on_replica_read(replicator, cx, id, slot, reply),
             (None, ReplicaRead::Full { item, .. }) => self.on_fallback_read(replicator, cx, id, Some(&item)),
@@ -341,6 +342,7 @@ impl ReadCoordinator {
         id: u64,
     ) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        operation.witness.handle_peer_failure(peer);
         let was_contacted = |slot| operation.read.as_ref().is_some_and(|read| read.contacted.contains(slot));
         match (operation.owners.slot_of(peer), operation.write.is_some()) {
             (Some(slot), true) => replicator.on_replica_write_failed(cx, id, slot),
@@ -379,10 +381,7 @@ impl ReadCoordinator {
             return NextStep::Wait;
         }
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
-        let unusable = match reply {
-            ReplicaRead::Unknown => true,
-            ReplicaRead::Full { unverified, .. } | ReplicaRead::Header { unverified, .. } => unverified,
-        };
+        let unusable = !reply.counts();
         let Some(read) = &mut operation.read else { return NextStep::Wait };
         if let ReplicaRead::Full { item, .. } | ReplicaRead::Header { item, .. } = &reply
             && read.purpose == ReadPurpose::PreRead
@@ -438,7 +437,7 @@ impl ReadCoordinator {
     }
 
     /// Advances the read as far as the replies so far allow. Called after every change to the read quorum.
-    fn poll_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
+    pub(super) fn poll_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let Some(read) = &operation.read else { return NextStep::Wait };
         if operation.write.is_some() {
@@ -450,10 +449,13 @@ impl ReadCoordinator {
             (ReadPurpose::FetchContext, _) if read.quorum.all_replied() || read_covers_context(operation, read) => {
                 return finish_read_before_write(cx, operation);
             }
+            (ReadPurpose::PreRead, QuorumStatus::Pending) if read.is_overdue => {
+                return skip_read_quorum(replicator, cx, id);
+            }
             (ReadPurpose::FetchContext, _) | (_, QuorumStatus::Pending) => {}
             (ReadPurpose::PreRead, QuorumStatus::Failed) if can_skip_read_quorum(operation) => {
                 if has_enough_answers(cx, operation) {
-                    return finish_read_before_write(cx, operation);
+                    return skip_read_quorum(replicator, cx, id);
                 }
                 if read.quorum.all_replied() && read.fallbacks_pending == 0 {
                     replicator.fail(cx, id);
@@ -461,13 +463,25 @@ impl ReadCoordinator {
             }
             (_, QuorumStatus::Failed) => replicator.fail(cx, id),
             (_, QuorumStatus::Met) if !read.has_values(operation.read_need()) => {
-                return self.fetch_values(replicator, cx, id);
+                let is_overdue = read.is_overdue;
+                return match self.fetch_values(replicator, cx, id) {
+                    NextStep::Wait if is_overdue => skip_read_quorum(replicator, cx, id),
+                    next => next,
+                };
             }
             (ReadPurpose::PreRead, QuorumStatus::Met) => return finish_read_before_write(cx, operation),
             (ReadPurpose::ClientRead, QuorumStatus::Met) if !cx.can_evaluate_expiry(read.quorum.merged()) => {
                 return NextStep::ForwardGet(id);
             }
-            (ReadPurpose::ClientRead, QuorumStatus::Met) => self.complete_read(replicator, cx, id),
+            (ReadPurpose::ClientRead, QuorumStatus::Met) => {
+                if cx.env().has_bug(InjectedBug::ReadWithoutWitness) {
+                    self.complete_read(replicator, cx, id);
+                    return NextStep::Wait;
+                }
+                if replicator.may_proceed(cx, id) {
+                    self.complete_read(replicator, cx, id);
+                }
+            }
         }
         NextStep::Wait
     }
@@ -521,7 +535,7 @@ impl ReadCoordinator {
     /// Handles a timeout of the quorum read that precedes a sloppy-quorum write.
     ///
     /// On the first timeout, all remaining replicas are contacted in parallel. If they time out as well, or if none is
-    /// left, the write proceeds unchecked. The deadline is extended for as long as the local read is pending or too few
+    /// left, the pre-read is overdue. The deadline is extended for as long as the local read is pending or too few
     /// nodes have answered.
     fn on_pre_read_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
@@ -534,10 +548,13 @@ impl ReadCoordinator {
                 keep_waiting |= send_next_read(cx, operation);
             }
         }
-        if !keep_waiting && !is_alone {
-            return finish_read_before_write(cx, operation);
+        if keep_waiting || is_alone {
+            set_pre_read_deadline(replicator, cx, id);
+        } else if let Some(read) = &mut operation.read {
+            read.is_overdue = true;
+            read.pre_read_deadline = None;
+            read.quorum.mark_fetches_slow();
         }
-        set_pre_read_deadline(replicator, cx, id);
         self.poll_read(replicator, cx, id)
     }
 
@@ -602,8 +619,7 @@ impl ReadCoordinator {
 
     /// Completes a get whose quorum is met.
     ///
-    /// If the replies differ, a sloppy get starts read repair and answers the client immediately. A strict get uses
-    /// blocking read repair, so the client is answered only once W owners have the merged item: I9 (strict reads are
+    /// If the replies differ, the client is answered only once W owners have the merged item: I9 (strict reads are
     /// monotonic).
     fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.in_flight.get_mut(id) else { return };
@@ -613,13 +629,10 @@ impl ReadCoordinator {
         let up_to_date = match read.quorum.response() {
             GetResponse::Reply => return replicator.finish_get(cx, id),
             GetResponse::Fail { .. } => return replicator.fail(cx, id),
-            GetResponse::Store { .. } if operation.consistency.is_sloppy() => {
-                self.read_repair(cx, operation, read);
-                return replicator.finish_get(cx, id);
-            }
             GetResponse::Store { holders: up_to_date } => up_to_date,
         };
         cx.env_mut().counters.write_backs += 1;
+        cx.env_mut().counters.read_repairs += read.quorum.stale().len() as u64;
         let mut quorums = operation.owners.quorums(write_back.required);
         if cx.env().has_bug(InjectedBug::WriteBackCurrentSetOnly) {
             quorums.ignore_pending_sets();
@@ -629,10 +642,15 @@ impl ReadCoordinator {
         // from the other owners.
         operation.owners.slots().for_each(|slot| write.mark_fallbacks_exhausted(slot));
         operation.write = Some(write);
-        let local_slot = operation.local_slot;
+        let is_local_copy_stale =
+            operation.role == CoordinatorRole::Owner && !up_to_date.contains(&operation.local_slot);
+        let is_sloppy = operation.consistency.is_sloppy();
         let merged = read.quorum.merged().clone();
         replicator.replicate(cx, id, &merged, &up_to_date);
-        if !up_to_date.contains(&local_slot) {
+        if is_sloppy {
+            replicator.in_flight.set_timer(cx.now().instant.after(WRITE_BACK_WAIT), id, TimerKind::Witness);
+        }
+        if is_local_copy_stale {
             self.start_local_merge(replicator, cx, id);
         }
         replicator.poll_write(cx, id);
@@ -651,52 +669,31 @@ impl ReadCoordinator {
             }
         }
     }
-
-    /// Sends the merged item to every replica whose reply was stale, and repairs the local copy if it was stale.
-    ///
-    /// Read repair is best effort, and the client's reply does not wait for it.
-    fn read_repair(&mut self, cx: &mut ShardContext<'_>, operation: &Operation, read: &ReadState) {
-        let GetFinalAction::Repair(stale) = read.quorum.final_action() else { return };
-        let partition = operation.partition;
-        let key = &operation.key;
-        let address = &operation.address;
-        let item = read.quorum.merged();
-        // Read repair needs no reply, so use handoff correlation ID 0, whose replies are discarded.
-        let correlation = Correlation::handoff(0);
-        let header = Header { correlation, ..operation.request_header(cx, Kind::Merge) };
-        let bytes = MergeRequest::encode_frame(header, address, item);
-        let record = bytes.slice(bytes.len() - item.record_bytes()..);
-        for slot in stale {
-            cx.env_mut().counters.read_repairs += 1;
-            if slot != operation.local_slot {
-                let peer = operation.owners.peer(slot);
-                cx.env_mut().outbox.push(Output::Send { peer, partition, correlation, bytes: bytes.clone() });
-                continue;
-            }
-            let merged = StoredItem::new(item.clone(), record.clone());
-            let ticket = Ticket::Request(self.local_reads.next_id());
-            match cx.read_for_merge(ItemRef::new(partition, key), address, ticket, item) {
-                LocalRead::Ready(local) => {
-                    cx.repair(address, ItemRef::new(partition, key), merged, local, StoreCause::Maintenance);
-                }
-                LocalRead::Pending => {
-                    let address = address.clone();
-                    let purge_epoch = operation.purge_epoch;
-                    self.local_reads.insert(LocalReadPurpose::ReadRepair {
-                        address,
-                        merged: Box::new(merged),
-                        purge_epoch,
-                    });
-                }
-                LocalRead::QueueFull => {}
-            }
-        }
-    }
 }
 
 /// Returns whether the replicas read so far have, between them, seen every write in the put's causal context.
 fn read_covers_context(operation: &Operation, read: &ReadState) -> bool {
     matches!(&operation.request, ClientRequest::Put(put) if read.quorum.merged().knows_all(&put.context))
+}
+
+/// Lets a sloppy put go on unchecked, if the owners that its pre-read lacks are unusable.
+fn skip_read_quorum(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
+    let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+    if cx.env().has_bug(InjectedBug::UncheckedWithoutWitness) {
+        return finish_read_before_write(cx, operation);
+    }
+    if cx.env().has_bug(InjectedBug::WriteAlone) {
+        return finish_read_before_write(cx, operation);
+    }
+    // Only the values of one slow owner are missing, so the put waits as a strict one would.
+    let has_quorum = operation.read.as_ref().is_some_and(|read| read.quorum.status() == QuorumStatus::Met);
+    if has_quorum && has_enough_owners(operation) && needs_witness(cx.env(), operation) {
+        return NextStep::Wait;
+    }
+    if !replicator.may_proceed(cx, id) {
+        return NextStep::Wait;
+    }
+    replicator.operation(id).map_or(NextStep::Wait, |operation| finish_read_before_write(cx, operation))
 }
 
 /// Ends the read of other replicas that precedes a put, and saves the merged item in the put's state.

@@ -1,6 +1,6 @@
 //! The replication phase of a request: sending an item to its owners and counting their acknowledgments.
 //!
-//! Both puts and the write-backs of strict gets go through this phase. [`Replicator::replicate`] sends the whole item
+//! Both puts and the write-backs of gets go through this phase. [`Replicator::replicate`] sends the whole item
 //! to the other owners. Each acknowledgment, error or timeout updates the operation's `WriteQuorum`, and
 //! [`Replicator::poll_write`] then decides whether the client can be answered. A put usually outlives its reply,
 //! because it keeps waiting for the owners beyond the first W:
@@ -37,6 +37,7 @@ use super::in_flight::InFlightRequests;
 use super::operation::{ClientRequest, CoordinatorRole, ForwardedRequest, Operation, OperationStage};
 use super::reply::{quorum_failure, repair_missed_owners, send_get_reply, send_put_reply};
 use super::timers::TimerKind;
+use super::witness::{self, Verdict};
 use crate::env::Verb;
 use crate::env::{BUDGET_MS_DEFAULT, InjectedBug, Source, Ticket};
 use crate::local::{LocalCopy, ShardContext, StoreCause, StoredItem};
@@ -45,6 +46,9 @@ use crate::quorum::{QuorumStatus, ReplicaAck, Slot, WriteQuorum};
 /// Maximum time for which a write waits for an owner only because other frames keep its link busy. They fill the queue
 /// of the bottleneck, which delays or drops even small frames.
 const BUSY_LINK_WAIT: Duration = Duration::from_secs(1);
+
+/// The time after which a sloppy get checks whether it may do without its write-back. Most write-backs take one fsync.
+pub(super) const WRITE_BACK_WAIT: Duration = Duration::from_millis(200);
 
 /// Holds a shard's requests in flight, replicates their writes and sends their replies.
 ///
@@ -120,6 +124,7 @@ impl Replicator {
         let operation = self.operation(id).expect("the caller checked that the operation is in flight");
         let mut write = operation.write.take().expect("the caller set the write quorum");
         operation.sent_at = cx.now().instant;
+        operation.witness.start_write();
         // The replies that the read still lacks are no longer waited for.
         cx.env_mut().timelines.wait_for(operation.source, std::iter::empty(), operation.sent_at);
         if !up_to_date.contains(&operation.local_slot) {
@@ -161,7 +166,7 @@ impl Replicator {
     /// Merges the versions being replicated into the coordinator's own copy of the item. That copy counts toward W once
     /// it is stored.
     ///
-    /// This is used for blocking read repair, and for a put that was restarted after it got its dot. If the local copy
+    /// This is used for write-backs, and for a put that was restarted after it got its dot. If the local copy
     /// is unreadable or there is no space, the local write counts as failed.
     pub(super) fn merge_into_local_copy(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
         let Some(operation) = self.operation(id) else { return };
@@ -231,6 +236,7 @@ impl Replicator {
         cx.env_mut().stats.record_round_trip(peer, latency);
         cx.env_mut().peers.record_round_trip(peer, latency);
         write.add_result(slot, ReplicaAck::Stored { fsynced: reply.fsynced });
+        operation.witness.responder = Some(peer);
         operation.end_wait(cx, (Step::Replica, Some(peer)));
         record_chunk_quorum(cx, operation, latency);
         self.poll_write(cx, id);
@@ -255,6 +261,9 @@ impl Replicator {
     ) {
         let Some(operation) = self.operation(id) else { return };
         let Some(write) = &mut operation.write else { return };
+        if result != ReplicaAck::Unknown {
+            operation.witness.responder = Some(peer);
+        }
         if write.add_fallback(peer.as_u16(), result).is_some() {
             hint_failed_owners(cx, operation);
         }
@@ -356,13 +365,43 @@ impl Replicator {
             }
             return;
         }
+        let is_sloppy = operation.consistency.is_sloppy();
+        let is_overdue = cx.now().instant.since(operation.sent_at) >= WRITE_BACK_WAIT;
         match (write.status(), &operation.request) {
+            (QuorumStatus::Pending, ClientRequest::Get { .. }) if is_sloppy && is_overdue => {
+                self.end_write_back(cx, id);
+            }
+            (QuorumStatus::Failed, ClientRequest::Get { .. }) if is_sloppy => self.end_write_back(cx, id),
             (QuorumStatus::Pending, _) => {}
             // Wait for the outstanding replies so that the error reports every copy that exists.
             (QuorumStatus::Failed, _) if !write.all_replied() => {}
             (QuorumStatus::Failed, _) => self.fail(cx, id),
             (QuorumStatus::Met, ClientRequest::Get { .. }) => self.finish_get(cx, id),
-            (QuorumStatus::Met, ClientRequest::Put(_)) => self.finish_put(cx, id),
+            (QuorumStatus::Met, ClientRequest::Put(_)) => {
+                if self.may_proceed(cx, id) {
+                    self.finish_put(cx, id);
+                }
+            }
+        }
+    }
+
+    /// Returns whether an operation may go on with the owners that it has: I47 (one node cannot make a quorum sloppy).
+    /// Otherwise it waits, or has failed.
+    pub(super) fn may_proceed(&mut self, cx: &mut ShardContext<'_>, id: u64) -> bool {
+        let verdict = witness::check(&mut self.in_flight, cx, id);
+        if verdict == Verdict::Fail {
+            self.fail(cx, id);
+        }
+        verdict == Verdict::Proceed
+    }
+
+    /// Answers a sloppy get whose write-back has failed or is overdue, if the owners that it lacks are unusable.
+    fn end_write_back(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        if cx.env().has_bug(InjectedBug::WriteBackWithoutWitness) {
+            return self.finish_get(cx, id);
+        }
+        if self.may_proceed(cx, id) {
+            self.finish_get(cx, id);
         }
     }
 

@@ -12,7 +12,7 @@ use super::overwrite::can_skip_read_quorum;
 use super::write::has_all_history;
 use crate::anti_entropy::ExchangePair;
 use crate::local::{ShardContext, ShardEvent};
-use crate::quorum::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot, WriteQuorum};
+use crate::quorum::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot, SlotSet, WriteQuorum};
 
 /// Sends the live versions that a get has read, with a context token, and returns the number of those versions.
 ///
@@ -66,7 +66,8 @@ pub(super) fn repair_missed_owners(cx: &mut ShardContext<'_>, operation: &Operat
     }
     // An overloaded shard does not wait for the last acknowledgments. Those writes are most likely still on their way,
     // and key hints would send each of them twice.
-    let ended_early = operation.stage == OperationStage::Pending && write.status() == QuorumStatus::Met;
+    let is_acked = write.status() == QuorumStatus::Met && operation.witness.missing().is_none();
+    let ended_early = operation.stage == OperationStage::Pending && is_acked;
     for slot in operation.remote_slots().filter(|slot| !write.is_stored(*slot)) {
         let peer = operation.owners.peer(slot).as_u16();
         let pair = ExchangePair { partition: operation.partition, peer };
@@ -83,7 +84,10 @@ pub(super) fn repair_missed_owners(cx: &mut ShardContext<'_>, operation: &Operat
 /// The message says how far the request got, which nodes did not respond and whether a write may still become visible.
 pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Failure {
     let elapsed_ms = cx.now().instant.since(operation.arrived_at).as_millis();
-    // The operation was replicating: either a put or the write-back of a strict get.
+    if let Some(missing) = operation.witness.missing() {
+        return unwitnessed_failure(cx, operation, missing);
+    }
+    // The operation was replicating: either a put or the write-back of a get.
     if let Some(write) = &operation.write {
         let PutResponse::Fail { copies: acks } = write.response() else {
             return Failure::new(
@@ -122,12 +126,7 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
             }
         };
     }
-    let outcome = match &operation.request {
-        ClientRequest::Put(put) if put.is_repeat => {
-            "this attempt wrote nothing, but an earlier attempt may still take effect"
-        }
-        _ => "nothing was written",
-    };
+    let outcome = unwritten_outcome(operation);
     // A put that was still waiting for the local copy.
     let Some(read) = &operation.read else {
         let message = format!("timed out after {elapsed_ms} ms while reading this node's copy of the item; {outcome}");
@@ -174,6 +173,42 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
     let required = plural(operation.required(), "reply");
     let message = format!("read quorum not met: {reply_count} of {required} in {elapsed_ms} ms ({reasons})");
     Failure::new(FailureCode::QuorumNotMet, message)
+}
+
+/// Builds the error for a sloppy request that had enough replies, but could not show that the `missing` owners are
+/// unusable.
+fn unwitnessed_failure(cx: &ShardContext<'_>, operation: &Operation, missing: SlotSet) -> Failure {
+    let elapsed_ms = cx.now().instant.since(operation.arrived_at).as_millis();
+    let missing = node_names(cx, operation, missing.iter());
+    let cause = format!(
+        "a majority of the owners was missing after {elapsed_ms} ms ({missing}), but two nodes have not found it \
+         unavailable, so no fallback counts"
+    );
+    let mut stored = Vec::new();
+    let message = match (&operation.request, operation.write.as_ref().map(WriteQuorum::response)) {
+        (ClientRequest::Get { .. }, _) => format!("read quorum not met: {cause}; retry through another node"),
+        (ClientRequest::Put(_), None) => {
+            format!("write quorum not met: {cause}; {}; retry through another node", unwritten_outcome(operation))
+        }
+        (ClientRequest::Put(_), Some(PutResponse::Reply { copies } | PutResponse::Fail { copies })) => {
+            stored = stored_copies(operation, &cx.env().view, &copies);
+            format!(
+                "write quorum not met: {cause}; the write may still take effect; retry through another node with the \
+                 same write ID"
+            )
+        }
+    };
+    Failure { stored, ..Failure::new(FailureCode::QuorumNotMet, message) }
+}
+
+/// Describes the effect of a request that has failed before it wrote anything.
+fn unwritten_outcome(operation: &Operation) -> &'static str {
+    match &operation.request {
+        ClientRequest::Put(put) if put.is_repeat => {
+            "this attempt wrote nothing, but an earlier attempt may still take effect"
+        }
+        _ => "nothing was written",
+    }
 }
 
 /// Returns a comma-separated list of node names for an error message. `slots` selects the nodes by their position among

@@ -12,7 +12,7 @@ use std::collections::BinaryHeap;
 
 use quorate_protocol::types::Instant;
 
-/// The event that a request's timer signals: its deadline, a speculative read or a replica timeout.
+/// The event that a request's timer signals: its deadline, a speculative read, a replica timeout or a poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TimerKind {
     /// The request's deadline has passed.
@@ -21,10 +21,12 @@ pub(super) enum TimerKind {
     Hedge,
     /// An owner has taken much longer than usual to answer a replicated write or a forwarded request.
     ReplicaTimeout,
+    /// A sloppy request that lacks a majority of the owners is due for another check (see `witness`).
+    Witness,
 }
 
 impl TimerKind {
-    const ALL: [Self; 3] = [Self::Deadline, Self::Hedge, Self::ReplicaTimeout];
+    const ALL: [Self; 4] = [Self::Deadline, Self::Hedge, Self::ReplicaTimeout, Self::Witness];
 }
 
 /// The timers of all in-flight requests of a shard.
@@ -33,6 +35,7 @@ pub(super) struct RequestTimers {
     deadlines: TimerHeap,
     hedges: TimerHeap,
     replica_timeouts: TimerHeap,
+    witness_polls: TimerHeap,
 }
 
 /// A min-heap of due times and request IDs.
@@ -69,6 +72,7 @@ impl RequestTimers {
             TimerKind::Deadline => &mut self.deadlines,
             TimerKind::Hedge => &mut self.hedges,
             TimerKind::ReplicaTimeout => &mut self.replica_timeouts,
+            TimerKind::Witness => &mut self.witness_polls,
         }
     }
 }
@@ -83,7 +87,7 @@ mod tests {
         /// Compares the heaps with a sorted list. Timers of finished requests must never be returned.
         #[test]
         fn in_flight_timers_are_returned_in_due_order(
-            armed in prop::collection::vec((0..50_u64, 0..20_u64, 0..3_usize), 0..100),
+            armed in prop::collection::vec((0..50_u64, 0..20_u64, 0..TimerKind::ALL.len()), 0..100),
         ) {
             let is_in_flight = |id: u64| !id.is_multiple_of(3);
             let mut timers = RequestTimers::default();

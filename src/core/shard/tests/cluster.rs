@@ -650,9 +650,9 @@ impl TestCluster {
         self.wait_response(id)
     }
 
-    /// Returns the response to request `id`, running the cluster for up to 600 ms of virtual time until it arrives.
+    /// Returns the response to request `id`, running the cluster until it arrives or its budget has long run out.
     pub(super) fn wait_response(&mut self, id: u64) -> Response {
-        for _ in 0..60 {
+        for _ in 0..self.budget_ms.max(500) / 10 + 10 {
             if let Some(response) = self.responses.remove(&id) {
                 return response;
             }

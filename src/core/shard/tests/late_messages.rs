@@ -84,7 +84,7 @@ fn copy_lost_before_write_reaches_quorum_is_not_counted() {
         // No owner receives the forwarded put, so a fallback coordinates it. Its merge request to one owner is delayed.
         cluster.drop_filter = Box::new(move |packet| {
             let merge_to_lost = packet.frame.kind() == Some(Kind::Merge) && packet.to == lost;
-            let is_request = matches!(packet.frame.kind(), Some(Kind::Put | Kind::Merge));
+            let is_request = matches!(packet.frame.kind(), Some(Kind::Put | Kind::Merge | Kind::Probe));
             packet.frame.kind() == Some(Kind::Hint) || packet.from == fallback && is_request && !merge_to_lost
         });
         let written = cluster.send_put(fallback, &put_request(&k, 1, "v", &Bytes::new()).sloppy(3));

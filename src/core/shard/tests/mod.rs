@@ -49,6 +49,7 @@ mod touch;
 mod transfer;
 mod ttl;
 mod vector_pruning;
+mod witness;
 mod write_queue;
 
 use std::cell::RefCell;

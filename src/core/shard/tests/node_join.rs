@@ -419,7 +419,9 @@ fn joining_owner_does_not_serve_clients_from_incomplete_copy() {
 fn joining_owner_coordinates_only_sloppy_puts_when_owners_time_out() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
     let stalls = joint_phase_exchanges(&cluster);
-    cluster.drop_filter = Box::new(move |packet| stalls(packet) || packet.frame.kind() == Some(Kind::Put));
+    cluster.budget_ms = 2_000;
+    cluster.drop_filter =
+        Box::new(move |packet| stalls(packet) || matches!(packet.frame.kind(), Some(Kind::Put | Kind::Probe)));
     change_layout(&mut cluster, &[0, 1, 3]);
     run_handoff(&mut cluster);
     assert_eq!(owners(&cluster, 3, locate(&cluster, &k).0), [0, 1, 2, 3]);

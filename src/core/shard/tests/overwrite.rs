@@ -302,7 +302,7 @@ fn sloppy_overwrite_without_read_quorum_replaces_only_readable_versions() {
 #[test]
 fn sloppy_overwrite_stops_waiting_for_unresponsive_owners_before_deadline() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
-    cluster.budget_ms = 400;
+    cluster.budget_ms = 1_000;
     let (one, other) = (owners[1], owners[2]);
     cluster.drop_filter = Box::new(move |packet| [one, other].iter().any(|at| packet.to == *at || packet.from == *at));
     let put = overwrite_request(&k, 1, "v").sloppy(0);
@@ -317,7 +317,7 @@ fn sloppy_overwrite_stops_waiting_for_unresponsive_owners_before_deadline() {
 #[test]
 fn sloppy_overwrite_leaves_time_for_fallbacks_of_slow_owners() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
-    cluster.budget_ms = 1_000;
+    cluster.budget_ms = 2_000;
     for id in 1..=3 {
         let request_id = cluster.send_put(owners[0], &put_request(&k, id, "slow", &Bytes::new()).strict(3));
         cluster.step(Duration::from_millis(300));

@@ -139,7 +139,8 @@ fn retried_patch_is_recognized_although_its_value_and_context_differ() {
         request.mode = WriteMode::Patch;
         request
     };
-    let first = cluster.repeat(0, &patch("v1", &Bytes::new())).unwrap_put();
+    let absent = cluster.get(0, &k, 2).unwrap_get();
+    let first = cluster.repeat(0, &patch("v1", &absent.token)).unwrap_put();
     let newer = cluster.put(0, &overwrite_request(&k, 2, "v2")).unwrap_put();
     clear_recent_writes(&mut cluster);
     assert_eq!(cluster.repeat(1, &patch("v2 and v1", &newer.token)).unwrap_put().dot, first.dot);

@@ -96,7 +96,7 @@ impl RecordUpdate {
             let needs_new_id = match I::failure_code(&error) {
                 // Another attempt may still be in flight, and only a receipt for the same ID stops it.
                 Some(FailureCode::TooManySiblings) => false,
-                // A strict table refuses an update that has not read the record. Only the nodes know the setting.
+                // The nodes refuse an update that has not read the record, if the table is strict or a quorum is up.
                 Some(FailureCode::Conflict) if is_blind => {
                     quorum.strictness = Strictness::Strict;
                     false
