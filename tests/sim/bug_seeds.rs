@@ -105,6 +105,12 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::DropEveryDuplicate), &[Checker::Siblings], 2, 400),
     (SimBug::Shard(InjectedBug::StampBelowPreRead), &[Checker::Records], 2, 200),
     (SimBug::NewCallerOnRetry, &[Checker::Objects], 0, 60),
+    // I47 (one node cannot make a quorum sloppy).
+    (SimBug::Shard(InjectedBug::CoordinatorDecidesAlone), &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::WitnessDecidesAlone), &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::UncheckedWithoutWitness), &[Checker::Siblings, Checker::BlackBox], 0, 60),
+    (SimBug::Shard(InjectedBug::ReadWithoutWitness), &[Checker::BlackBox, Checker::AckedWrites], 0, 200),
+    (SimBug::Shard(InjectedBug::WriteBackWithoutWitness), &[Checker::Sessions], 0, 200),
     // Touches and restoring puts.
     (SimBug::Shard(InjectedBug::TouchMintsDot), &[Checker::Siblings], 0, 60),
     (SimBug::Shard(InjectedBug::TouchWithoutPreRead), &[Checker::BlackBox], 1, 100),
@@ -318,6 +324,16 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::UseStalePreRead),
         "`attempt_with_a_stale_pre_read_does_not_replace_a_later_write`: \
          the later write nearly always brings the receipt along",
+    ),
+    (
+        SimBug::Shard(InjectedBug::ProbeTrustsDetector),
+        "`i47_wrong_suspicions_of_healthy_owners_do_not_make_a_put_sloppy`: \
+         two nodes must adopt the same wrong suspicions of two owners at once",
+    ),
+    (
+        SimBug::Shard(InjectedBug::BlindUpdateWithQuorum),
+        "`i47_update_that_has_not_read_is_refused_if_a_quorum_is_reachable`: \
+         such an update loses only the expiry of its record",
     ),
     (
         SimBug::Shard(InjectedBug::ReadIgnoresPromise),

@@ -34,6 +34,7 @@
 //! |---|---|
 //! | `run` | The phases of a run, and event dispatch |
 //! | `nemesis`, `cloned_node` | Fault injection, including two processes that run on copies of one disk |
+//! | `one_impaired_node` | Runs with one bad node, in which default requests must be as right as strict ones |
 //! | `addresses` | Nodes that restart on other addresses, and their discovery |
 //! | `upgrades` | Nodes of two releases, rollbacks, and the enabling of a format level |
 //! | `sites` | Links between sites with distance, rate and queues, and the scenarios that measure their cost |
@@ -79,6 +80,7 @@ mod lost_votes;
 mod nemesis;
 mod network;
 mod node;
+mod one_impaired_node;
 mod options;
 mod pauses;
 mod process;

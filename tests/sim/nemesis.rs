@@ -79,8 +79,9 @@ pub(crate) fn inject_fault(
     node_idx: u16,
     duration_ns: u64,
 ) {
-    let at = usize::from(node_idx);
     let other = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50 nodes");
+    let (node_idx, other) = crate::one_impaired_node::redirect(sim, kind, node_idx, other);
+    let at = usize::from(node_idx);
     sim.log(|| format!("nemesis: {kind:?} at n{} (n{}) for {} ms", node_idx + 1, other + 1, duration_ns / MS));
     match kind {
         Fault::Partition => partition(sim, duration_ns),
@@ -312,6 +313,9 @@ fn partition(sim: &mut SimCluster, duration_ns: u64) {
     for (from, side) in (0_u16..).zip(&sides) {
         let others = (0_u16..).zip(&sides).filter(|(_, other)| *other != side);
         cuts.extend(others.map(|(to, _)| (from, to)));
+    }
+    if let Some(impaired) = sim.options.impaired_node {
+        cuts.retain(|(from, to)| *from == impaired || *to == impaired);
     }
     cut_for(sim, cuts, duration_ns);
 }

@@ -64,6 +64,8 @@ pub struct Overrides {
     pub snapshots: bool,
     /// Whether every run heals, changes the replication factor, or both.
     pub healing: bool,
+    /// Whether all faults strike one node, and default requests are checked as strict ones.
+    pub one_impaired_node: bool,
     /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.
     pub no_excuses: bool,
     /// The bug to inject.
@@ -122,6 +124,8 @@ pub struct SimOptions {
     pub files: Option<FileOptions>,
     /// The kinds, frequency and duration of injected faults.
     pub nemesis: NemesisOptions,
+    /// The only node that faults may strike, if there is one. See `one_impaired_node`.
+    pub impaired_node: Option<u16>,
     /// The bug that is injected to prove that a checker detects it.
     pub bug: Option<SimBug>,
     /// See [`Overrides::no_excuses`].
@@ -586,6 +590,7 @@ impl SimOptions {
             },
             files: None,
             nemesis: random_nemesis(&mut rng, seed, durability),
+            impaired_node: None,
             bug: overrides.bug,
             no_excuses: overrides.no_excuses,
         };
@@ -646,6 +651,7 @@ impl SimOptions {
         crate::sites::options::adjust_options(&mut options, overrides);
         crate::pauses::adjust_options(&mut options, overrides);
         crate::bad_blocks::adjust_options(&mut options, overrides);
+        crate::one_impaired_node::adjust_options(&mut options, given);
         chunk_files::adjust_options(&mut options, overrides);
         options
     }

@@ -325,6 +325,7 @@ impl RunReport {
             touches,
             snapshots,
             healing,
+            one_impaired_node,
             no_excuses,
             bug,
             control,
@@ -348,6 +349,7 @@ impl RunReport {
             (touches, " --touches"),
             (snapshots, " --snapshots"),
             (healing, " --healing"),
+            (one_impaired_node, " --one-impaired-node"),
             (no_excuses, " --no-excuses"),
             (control, " --control"),
             (no_faults, " --no-faults"),
@@ -382,6 +384,7 @@ impl RunReport {
             disk,
             files,
             nemesis,
+            impaired_node,
             bug,
             no_excuses: _,
         } = &self.options;
@@ -402,6 +405,9 @@ impl RunReport {
             append_wrapped(&mut text, "files", &debug_fields(&format!("{files:?}")));
         }
         append_wrapped(&mut text, "nemesis", &debug_fields(&format!("{nemesis:?}")));
+        if let Some(node) = impaired_node {
+            append_wrapped(&mut text, "impaired", &format!("only n{}; default requests count as strict", node + 1));
+        }
         if let Some(bug) = bug {
             append_wrapped(&mut text, "bug", &format!("{bug} (injected, so a violation is expected)"));
         }

@@ -21,6 +21,7 @@ pub(crate) fn are_enabled(options: &SimOptions) -> bool {
         return bug == SimBug::Shard(InjectedBug::IgnoreStrictTable);
     }
     let is_strict = options.load.sloppy == 0 && options.load.models.sloppy == 0 && options.has_majorities();
+    let is_strict = is_strict && options.impaired_node.is_none();
     is_strict && !options.sites.is_scripted() && SimRng::new(options.seed, "strict tables").chance(SHARE)
 }
 

@@ -114,6 +114,9 @@ struct SimArgs {
     /// Heal, change the replication factor, or both [default: in some seeds].
     #[arg(long, conflicts_with = "detector")]
     healing: bool,
+    /// Let all faults strike one node, and check default requests as strict ones [default: in some seeds].
+    #[arg(long, conflicts_with_all = ["detector", "healing", "snapshots", "sites"])]
+    one_impaired_node: bool,
     /// Also fail on results that a documented limit explains. They are otherwise only counted.
     #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
@@ -165,6 +168,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         touches: args.touches,
         snapshots: args.snapshots,
         healing: args.healing,
+        one_impaired_node: args.one_impaired_node,
         no_excuses: args.no_excuses,
         bug: args.bug,
         control: args.control,

@@ -121,6 +121,7 @@ impl AdminWorkload {
         }
         // A dead owner and one that is unverified after a power loss would wait for an operator to accept the loss.
         let may_die = sim.options.durability == Durability::Sync || !sim.options.tolerates_power_loss();
+        let may_die = may_die && sim.options.impaired_node.is_none_or(|impaired| impaired == node_idx);
         let is_dead = dies && may_die && sim.declared_dead.is_none() && degraded::try_degrade(sim, node_idx);
         self.removed.insert(node_idx);
         if is_dead {

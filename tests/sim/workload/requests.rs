@@ -315,8 +315,11 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
     let sloppy = match store_request {
         Some(request) => request.strictness == Strictness::Sloppy && !session_kind.uses_objects(),
         None if is_touch_or_restore => false,
+        None if sim.options.impaired_node.is_some() => sim.phase == RunPhase::Load,
         None => sim.phase == RunPhase::Load && sim.workload.rng.chance(sim.options.load.sloppy),
     };
+    let requested = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
+    let sloppy = sloppy && sim.options.impaired_node.is_none();
     let strictness = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
     let required = if sloppy { VersionVector::new() } else { required };
     if let OperationKind::Put { item, mode, write_id, .. } = &op_kind
@@ -344,6 +347,7 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
         node,
         budget_ms,
         strictness,
+        requested,
         required,
         started_at: sim.now,
         sent_at: sim.now,
@@ -363,7 +367,7 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     operation.attempt += 1;
     operation.node = node;
     operation.sent_at = sim.now;
-    let (attempt, budget, mut strictness) = (operation.attempt, operation.budget_ms, operation.strictness);
+    let (attempt, budget, mut strictness) = (operation.attempt, operation.budget_ms, operation.requested);
     if sim.options.bug == Some(SimBug::CountHintsAsOwners) {
         strictness = Strictness::Sloppy;
     }
@@ -435,7 +439,7 @@ pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
     if !operation.is_resent {
         return;
     }
-    let (kind, body) = encode_request(sim, &operation.kind, 1, operation.strictness);
+    let (kind, body) = encode_request(sim, &operation.kind, 1, operation.requested);
     let header = Header::new(kind, id, operation.budget_ms, sim.nodes[0].view.layout.id()).as_repeat();
     let bytes = Frame::new(header, body.into()).to_bytes();
     let node = random_node(sim);

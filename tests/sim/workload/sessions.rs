@@ -151,8 +151,10 @@ pub(crate) struct Operation {
     pub(crate) attempt: u32,
     pub(crate) node: u16,
     pub(crate) budget_ms: u32,
-    /// Whether fallbacks may count toward the request's quorum.
+    /// The guarantees that the checkers expect of the request.
     pub(crate) strictness: Strictness,
+    /// The strictness that the client asks for. With one impaired node, a sloppy request is checked as a strict one.
+    pub(crate) requested: Strictness,
     /// The writes that the reply to a strict get must reflect, captured when the operation started.
     pub(crate) required: VersionVector,
     /// The time of the first attempt.

@@ -364,8 +364,9 @@ impl Application {
         self.store.instant().as_nanos() / 1_000
     }
 
-    const fn quorum(&self) -> QuorumOptions {
-        QuorumOptions { r: 0, w: 0, strictness: self.strictness }
+    fn quorum(&self) -> QuorumOptions {
+        let strictness = if self.options.impaired_node.is_some() { Strictness::Sloppy } else { self.strictness };
+        QuorumOptions { r: 0, w: 0, strictness }
     }
 
     fn row(&self) -> RowStore<SimItemStore> {
