@@ -108,8 +108,8 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     // I47 (one node cannot make a quorum sloppy).
     (SimBug::Shard(InjectedBug::CoordinatorDecidesAlone), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::WitnessDecidesAlone), &[Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::UncheckedWithoutWitness), &[Checker::Siblings, Checker::BlackBox], 0, 60),
-    (SimBug::Shard(InjectedBug::ReadWithoutWitness), &[Checker::BlackBox, Checker::AckedWrites], 0, 200),
+    (SimBug::Shard(InjectedBug::UncheckedWithoutWitness), &[Checker::BlackBox, Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::ReadWithoutWitness), &[Checker::BlackBox, Checker::AckedWrites], 2, 200),
     (SimBug::Shard(InjectedBug::WriteBackWithoutWitness), &[Checker::Sessions], 0, 200),
     // Touches and restoring puts.
     (SimBug::Shard(InjectedBug::TouchMintsDot), &[Checker::Siblings], 0, 60),

@@ -172,7 +172,8 @@ impl SimCluster {
             healing: Healing::default(),
             long_outage: None,
             write_offs: WriteOffHistory::default(),
-            network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), wan, seed),
+            network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), wan, seed)
+                .with_impaired_node(options.impaired_node),
             workload: Workload::new(&options.load, options.nodes, seed),
             oracle: Oracle::new(remembered_quorum, rebalancing, options.has_table_changes()),
             register_requests: RegisterRequests::default(),

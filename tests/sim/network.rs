@@ -111,6 +111,8 @@ pub(crate) struct SimNetwork {
     nodes: usize,
     options: NetworkOptions,
     gossip: GossipOptions,
+    /// The only node whose links lose frames, if there is one.
+    impaired_node: Option<u16>,
     paths: Vec<NetworkPath>,
     pub(crate) wan: Wan,
     links: Vec<SimLink>,
@@ -159,6 +161,7 @@ impl SimNetwork {
             nodes,
             options,
             gossip,
+            impaired_node: None,
             paths,
             wan,
             links: vec![SimLink::default(); nodes * nodes * 2],
@@ -168,6 +171,11 @@ impl SimNetwork {
             rng,
             datagram_rng: SimRng::new(seed, "datagrams"),
         }
+    }
+
+    /// Spares the links between other nodes from the loss of frames, if `impaired_node` is set.
+    pub(crate) fn with_impaired_node(self, impaired_node: Option<u16>) -> Self {
+        Self { impaired_node, ..self }
     }
 
     fn path_index(&self, from: u16, to: u16) -> usize {
@@ -265,7 +273,8 @@ impl SimNetwork {
     pub(crate) fn frame_delivery(&mut self, now: u64, in_flight: &InFlightFrame) -> Delivery {
         let (from, to) = (in_flight.from, in_flight.to);
         let path = self.paths[self.path_index(from, to)];
-        if path.cuts > 0 || !self.is_open(in_flight) || self.rng.chance(self.options.loss) {
+        let is_lossy = self.impaired_node.is_none_or(|node| node == from || node == to);
+        if path.cuts > 0 || !self.is_open(in_flight) || is_lossy && self.rng.chance(self.options.loss) {
             return Delivery::Lost;
         }
         // Model 1 Gbit/s, up to 25% jitter and an occasional retransmission.

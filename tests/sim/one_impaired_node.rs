@@ -73,6 +73,9 @@ fn impair_one_node(options: &mut SimOptions, adds_faults: bool) {
     let response_loss = options.load.response_loss;
     options.disable_faults();
     options.load.response_loss = response_loss;
+    if adds_faults {
+        options.network.loss = rng.pick(&[0, 0, 20_000, 300_000]);
+    }
     options.nemesis.kinds = kinds;
     options.feed = FeedOptions::default();
     // Fallbacks need more nodes than owners, and in a large cluster few items have the impaired node.
@@ -113,13 +116,19 @@ pub(crate) fn expose(options: &mut SimOptions, bug: SimBug) {
     match bug {
         // The healthy owners often miss the time after which a hint is sent.
         SimBug::Shard(InjectedBug::WitnessDecidesAlone) => options.disk.sync_us_max = 150_000,
-        // A link fails between a read and its write-back.
+        // The node keeps a failed write to itself, and then loses its write-back too. No fallback delivers either.
         SimBug::Shard(InjectedBug::WriteBackWithoutWitness) => {
-            options.nemesis.kinds = vec![Fault::Isolate, Fault::Reset];
-            options.nemesis.interval_ms = 300;
-            options.nemesis.duration_ms_max = 1_000;
-            options.network.latency_us_max = 30_000;
-            options.gossip.speed = 1;
+            options.nemesis.kinds.clear();
+            options.nodes = 3;
+            options.initial_nodes = 3;
+            options.shards.truncate(3);
+            options.impaired_node = Some(0);
+            options.network.loss = 500_000;
+            options.load.keys = 40;
+            options.load.hot = 0;
+            options.load.readers = 30;
+            options.load.attempts_max = 1;
+            options.load.late_retries = 0;
         }
         _ => {}
     }

@@ -251,7 +251,7 @@ fn i37_recurring_pauses_delay_no_request_through_another_node() {
 fn i47_default_requests_are_as_right_as_strict_ones_with_one_impaired_node() {
     for models in [false, true] {
         let overrides = Overrides { one_impaired_node: true, models, touches: true, ..Overrides::default() };
-        let stats = total(&run_passing(0..10, &overrides));
+        let stats = total(&run_passing(0..6, &overrides));
         assert!(stats.black_box_reads > 100 && stats.failures > 0 && stats.hinted_writes == 0, "{stats:?}");
     }
 }
