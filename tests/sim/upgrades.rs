@@ -1,7 +1,7 @@
 //! Rolling upgrades, rollbacks and `quorate cluster enable-formats`, and the checks of `Checker::Formats`.
 //!
-//! A run with `Fault::RollBack` starts with a mix of this release and the previous one. An administrator upgrades the nodes
-//! and repeats the command until it completes, while the nemesis rolls nodes back.
+//! A run with `Fault::RollBack` starts with a mix of this release and the previous one. An administrator upgrades the
+//! nodes and repeats the command until it completes, while the nemesis rolls nodes back.
 //!
 //! # Limitations
 //!

@@ -125,6 +125,14 @@ impl ShardEnv {
         }
     }
 
+    /// Returns how long a coordinator waits for `peer` before it turns to a fallback. That is the minimum if the peer
+    /// has failed its latest probe, because the other replies of a node with a hung disk make it seem responsive.
+    pub(crate) fn fallback_delay(&self, peer: PeerIndex, round_trips: u32, now: Instant) -> Duration {
+        let entry = self.probes.peers.get(&peer);
+        let has_failed = matches!(entry, Some(PeerEntry::Probing(Probe { status: OwnerStatus::Unusable, .. })));
+        self.peers.fallback_delay(peer, if has_failed { 0 } else { round_trips }, now)
+    }
+
     /// Marks the peers whose probes have timed out as unusable, and probes them again.
     pub(crate) fn poll_probes(&mut self, now: Instant) {
         let overdue: Vec<_> = self.probes.probes().filter(|(_, probe)| probe.timeout_at <= now).collect();

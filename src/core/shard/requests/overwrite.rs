@@ -78,7 +78,7 @@ pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardConte
     let Some(read) = &mut operation.read else { return };
     let contacted = remote_slots.filter(|slot| read.contacted.contains(*slot));
     let timeout = contacted
-        .map(|slot| cx.env().peers.fallback_delay(owners.peer(slot), PRE_READ_TIMEOUT_FACTOR, cx.now().instant))
+        .map(|slot| cx.env().fallback_delay(owners.peer(slot), PRE_READ_TIMEOUT_FACTOR, cx.now().instant))
         .max()
         .map(|timeout| timeout.max(cx.env().peers.latency.timeout_min()));
     // The timeout must not be zero. The timer is set again for as long as the local read is pending, so a timer that

@@ -142,7 +142,7 @@ impl Replicator {
         for slot in operation.remote_slots().filter(|slot| !up_to_date.contains(slot)) {
             let peer = operation.owners.peer(slot);
             if cx.env().peers.is_up(peer) {
-                timeout = timeout.max(Some(cx.env().peers.fallback_delay(peer, 1, cx.now().instant)));
+                timeout = timeout.max(Some(cx.env().fallback_delay(peer, 1, cx.now().instant)));
                 operation.record_sent(slot, cx.now().instant);
                 operation.send(cx, peer, bytes.clone());
             } else {

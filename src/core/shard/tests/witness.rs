@@ -179,7 +179,7 @@ fn i47_get_does_not_return_a_value_that_it_cannot_write_back_to_healthy_owners()
 fn i47_update_that_has_not_read_is_refused_if_a_quorum_is_reachable() {
     check(
         InjectedBug::BlindUpdateWithQuorum,
-        |s| matches!(s.write(s.a, WriteMode::Patch), Response::Failed(failure) if failure.code == FailureCode::Conflict),
+        |s| matches!(s.write(s.a, WriteMode::Patch), Response::Failed(f) if f.code == FailureCode::Conflict),
     );
     let mut s = Scenario::new();
     s.cluster.crash_all(&[s.b, s.c]);
