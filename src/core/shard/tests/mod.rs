@@ -50,6 +50,7 @@ mod transfer;
 mod ttl;
 mod unchecked_copies;
 mod vector_pruning;
+mod witness;
 mod write_queue;
 
 use std::cell::RefCell;
