@@ -232,6 +232,8 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::FailOnOwnCopy), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::JoinRunningRound), &[Checker::Linearizability], 2, 60),
     (SimBug::Shard(InjectedBug::ExpireWithoutWrite), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::StartTtlByOwnClock), &[Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::EndTtlByOwnClock), &[Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 24, 600),
     (SimBug::Shard(InjectedBug::BallotBelowCut), &[Checker::Consensus, Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::VoteBeforeFsync), &[Checker::Durability], 1, 60),
@@ -318,6 +320,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::UseStalePreRead),
         "`attempt_with_a_stale_pre_read_does_not_replace_a_later_write`: \
          the later write nearly always brings the receipt along",
+    ),
+    (
+        SimBug::Shard(InjectedBug::TrustUnsampledClock),
+        "`i50_node_without_a_clock_sample_leaves_ttls_to_other_owners`: \
+         a simulated node has its clock samples from the start",
     ),
     (
         SimBug::Shard(InjectedBug::ReadIgnoresPromise),

@@ -40,7 +40,8 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
     let (cluster_state, image, kernel_boot) =
         ((original.view.clone(), original.metadata.clone()), original.disk.committed_image(), original.kernel_boot);
     let shards = u16::try_from(original.shards.len()).expect("at most 4 shards");
-    let mut clone = SimNode::new(cluster_state, shards, &mut sim.nemesis_rng, sim.options.nemesis.clock_skew_ms_max);
+    let skew_ms = sim.options.nemesis.clock_skew_ms_of(original_idx);
+    let mut clone = SimNode::new(cluster_state, shards, &mut sim.nemesis_rng, skew_ms);
     // Model a clone of the entire machine: nothing on the disk distinguishes it from the original, and evidence that
     // the original was itself a copy applies to both.
     let boot_record = original.disk.boot_record.clone();

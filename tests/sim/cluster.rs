@@ -154,7 +154,8 @@ impl SimCluster {
                 let metadata = ClusterMetadata::new(registry, view.layout.clone())
                     .expect("the layout contains only members")
                     .with_formats(view.formats);
-                SimNode::new((Arc::new(view), metadata), *shards, &mut clock_rng, options.nemesis.clock_skew_ms_max)
+                let skew_ms = options.nemesis.clock_skew_ms_of(node_idx);
+                SimNode::new((Arc::new(view), metadata), *shards, &mut clock_rng, skew_ms)
             })
             .collect();
         let is_in_order = |node: &SimNode| node.view.nodes().iter().copied().eq((0..options.nodes).map(node_id));
@@ -301,7 +302,10 @@ impl SimCluster {
         let (off, wall_time) = (limit / 2 + drift, self.wall_clock());
         let [earliest, latest, known_earliest] =
             [wall_time - off, wall_time + off, wall_time + drift - limit / 2].map(WallTime::from_millis);
-        ClockRange { earliest, latest, known_earliest }
+        // Beyond the cut, a value is too old to be touched. The cut is a node's clock if no other node takes part.
+        let agreed = WallTime::from_millis(wall_time).max(self.purge.cut.wall_time()).min(latest);
+        let latest_expiry = if self.options.nemesis.only_wrong_clock.is_some() { agreed } else { latest };
+        ClockRange { earliest, latest, latest_expiry, known_earliest }
     }
 
     /// Queues an input for a node's failure detector and schedules the detector's next event-loop turn.
@@ -360,9 +364,13 @@ impl SimCluster {
         for node in &mut self.nodes {
             let mut skew = membership::ClockSkew::default();
             let others = wall_times.iter().filter(|(id, _)| *id != node.view.me);
-            others.for_each(|(id, wall_time)| skew.record_sample(*id, *wall_time, now, now));
+            let own_time = node.clocks(self.now).wall_time;
+            for (id, reported) in others {
+                skew.record_sample(*id, membership::ClockReading::immediate(*reported, now, own_time));
+            }
+            let bounds = skew.bounds();
             let shards = node.shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut());
-            shards.for_each(|shard| shard.set_clock_bounds(skew.bounds()));
+            shards.for_each(|shard| shard.set_clock_bounds(bounds));
         }
     }
 

@@ -198,6 +198,7 @@ pub(crate) fn inject_fault(
 }
 
 fn jump_clock(sim: &mut SimCluster, node_idx: u16) {
+    let node_idx = sim.options.nemesis.only_wrong_clock.unwrap_or(node_idx);
     let limit = sim.options.nemesis.clock_skew_ms_max;
     let by = i64::try_from(sim.nemesis_rng.between(0, limit)).unwrap_or_default();
     sim.nodes[usize::from(node_idx)].wall_offset_ms = by - i64::try_from(limit / 2).unwrap_or_default();

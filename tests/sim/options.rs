@@ -316,6 +316,15 @@ pub struct NemesisOptions {
     pub power_loss_at_end: bool,
     /// The maximum difference between the wall-clock offsets of two nodes, in milliseconds.
     pub clock_skew_ms_max: u64,
+    /// The only node whose wall clock has an offset or drifts. Without one, all clocks do.
+    pub only_wrong_clock: Option<u16>,
+}
+
+impl NemesisOptions {
+    /// Returns the width of the range in which the wall-clock offset of a node lies, in milliseconds.
+    pub(crate) fn clock_skew_ms_of(&self, node_idx: u16) -> u64 {
+        if self.only_wrong_clock.is_none_or(|wrong| wrong == node_idx) { self.clock_skew_ms_max } else { 0 }
+    }
 }
 
 /// A kind of failure or administrative action that the simulator can inject.
@@ -537,6 +546,11 @@ impl SimOptions {
             &mut options,
             &Overrides { snapshots: false, healing: false, ..*overrides },
         );
+        let mut rng = SimRng::new(seed, "one wrong clock");
+        let has_ttls = (1..=CLOCK_SKEW_MS_MAX_WITH_TTL).contains(&options.nemesis.clock_skew_ms_max);
+        if options.bug.is_none() && options.nodes > 1 && has_ttls && rng.chance(500_000) {
+            options.nemesis.only_wrong_clock = u16::try_from(rng.below(options.nodes.into())).ok();
+        }
         options
     }
 
@@ -939,6 +953,7 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         pause_delays_arrival: SimRng::new(seed, "pauses").chance(500_000),
         power_loss_at_end: durability == Durability::Sync && rng.chance(MILLION / 2),
         clock_skew_ms_max: rng.pick(&[0, 50, 5_000, CLOCK_SKEW_MS_MAX]),
+        only_wrong_clock: None,
     };
     if days {
         options.clock_skew_ms_max = CLOCK_SKEW_DAYS_MS;

@@ -618,6 +618,12 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_registers(options, &[Fault::ClockJump]);
             (options.load.registers.expiring, options.nemesis.clock_skew_ms_max) = (1_000_000, 1_000);
         }
+        InjectedBug::StartTtlByOwnClock | InjectedBug::EndTtlByOwnClock => {
+            with_registers(options, &[Fault::ClockJump]);
+            options.load.registers.expiring = 1_000_000;
+            options.nemesis.clock_skew_ms_max = 5_000;
+            options.nemesis.only_wrong_clock = Some(0);
+        }
         // With N = 1, different replica sets have no common owner.
         InjectedBug::VoteCurrentSetOnly => {
             with_registers(options, &[]);

@@ -235,6 +235,11 @@ impl ItemStore for NodeItemStore {
         self.shards.backend.now()
     }
 
+    /// Nothing is old enough until another member's clock is known.
+    fn expiry_time(&self) -> WallTime {
+        self.shards.backend.agreed_time().unwrap_or_default()
+    }
+
     fn instant(&self) -> Instant {
         self.shards.backend.instant()
     }

@@ -66,6 +66,11 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
     /// Returns the current wall-clock time. Safety does not depend on its accuracy.
     fn now(&self) -> WallTime;
 
+    /// Returns the time by which data may be deleted for its age. A node's is one that no single wrong clock advances.
+    fn expiry_time(&self) -> WallTime {
+        self.now()
+    }
+
     /// Reads a monotonic clock that all clones of this store share. Timeouts and leases use it.
     fn instant(&self) -> Instant;
 

@@ -4,35 +4,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::membership::ClockReading;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{NodeId, WallTime};
+use quorate_protocol::types::{Instant, NodeId, WallTime};
 use quorate_protocol::wire::{Frame, Kind};
 
 use super::gossip::send_request;
 use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
-/// The interval at which this node polls each member's clock. It bounds the time needed to detect a clock jump, and is
-/// short enough that drift between polls is negligible.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// The correlation ID of clock pings on a gossip connection. Disk rollback checks use 1, and requests for member states
-/// use 2.
-const CORRELATION: u64 = 3;
+/// The interval at which this node looks for clock samples that are due, for example because its own clock has jumped.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The bit that marks the correlation ID of a clock ping. The other bits hold the monotonic time of sending, so that a
+/// late reply cannot be mistaken for a prompt reply to a later ping.
+const CORRELATION_BIT: u64 = 1 << 63;
 
 /// Requests a member's wall-clock time.
 pub(crate) fn send_ping(shared: &NodeShared, node: NodeId) {
-    if is_former_member(shared, node) {
-        return;
+    if !is_former_member(shared, node) {
+        send_request(shared, node, (Kind::Ping, CORRELATION_BIT | shared.clock.instant().as_nanos()), Bytes::new());
     }
-    shared.peer_clocks.record_ping(node, shared.clock.instant());
-    send_request(shared, node, (Kind::Ping, CORRELATION), Bytes::new());
 }
 
 /// Records the wall-clock time in a member's reply to a ping.
 pub(crate) fn handle_pong(shared: &NodeShared, node: NodeId, frame: &Frame) {
-    let Ok(wall_time) = <[u8; 8]>::try_from(frame.body.as_ref()) else { return };
-    let wall_time = WallTime::from_millis(u64::from_be_bytes(wall_time));
-    let Some(bounds) = shared.peer_clocks.record_pong(node, wall_time, shared.clock.instant()) else { return };
+    let Ok(reported) = <[u8; 8]>::try_from(frame.body.as_ref()) else { return };
+    let Some(sent_at) = frame.header.correlation.checked_sub(CORRELATION_BIT) else { return };
+    if is_former_member(shared, node) {
+        return;
+    }
+    let now = shared.clock.now();
+    let reading = ClockReading {
+        reported: WallTime::from_millis(u64::from_be_bytes(reported)),
+        sent_at: Instant::from_nanos(sent_at),
+        received_at: now.instant,
+        own_time: now.wall_time,
+    };
+    let bounds = shared.peer_clocks.record(node, reading);
     shared.notify_shards(|| ShardInput::ClockBounds(bounds));
 }
 
@@ -43,14 +51,20 @@ fn is_former_member(shared: &NodeShared, node: NodeId) -> bool {
 /// Polls the clocks of all members periodically, and logs when this node's clock skew crosses the limit.
 pub(crate) async fn run(shared: Arc<NodeShared>) {
     let mut was_skewed = false;
-    let mut ticker = tokio::time::interval(PING_INTERVAL);
+    let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
         if let Some(bounds) = shared.peer_clocks.retain(|node| !is_former_member(&shared, node)) {
             shared.notify_shards(|| ShardInput::ClockBounds(bounds));
         }
-        shared.links().iter().filter(|(_, link)| link.is_up()).for_each(|(node, _)| send_ping(&shared, *node));
-        let offset_ms = shared.peer_clocks.excessive_offset_ms(shared.clock.now());
+        let now = shared.clock.now();
+        for (node, link) in shared.links().iter() {
+            if link.is_up() && shared.peer_clocks.needs_reading(*node, now) {
+                send_ping(&shared, *node);
+            }
+        }
+        let offset_ms = shared.peer_clocks.excessive_offset_ms(now);
         let is_skewed = offset_ms.is_some();
         if let Some(offset_ms) = offset_ms.filter(|_| !was_skewed) {
             tracing::error!(

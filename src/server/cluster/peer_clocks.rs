@@ -1,12 +1,11 @@
 //! The wall-clock readings that members reported. The `clock_skew` module polls them.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use quorate_protocol::membership::{ClockBounds, ClockSkew};
+use quorate_protocol::membership::{ClockBounds, ClockReading, ClockSkew};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Instant, NodeId, WallTime};
+use quorate_protocol::types::{NodeId, WallTime};
 use quorate_shard::Now;
 
 /// The other members' wall-clock readings, used to estimate this node's clock skew.
@@ -48,33 +47,25 @@ impl PeerClocks {
     /// clock cannot advance it, not even within the tolerated skew. Returns `None` until another clock is known.
     pub(crate) fn agreed_time(&self, now: Now) -> Option<WallTime> {
         let bounds = Some(self.bounds()).filter(|bounds| *bounds != ClockBounds::NONE)?;
-        let ahead = bounds.disagreement(now.instant, now.wall_time).max(bounds.error(now.instant, now.wall_time));
-        Some(WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(ahead)))
+        Some(bounds.ttl_clock(now.instant, now.wall_time).end)
     }
 
-    /// Records the time at which a ping was sent to a member.
-    pub(crate) fn record_ping(&self, node: NodeId, now: Instant) {
-        self.lock().pings.insert(node, now);
+    /// Returns whether the clock of a member is due to be read again.
+    pub(crate) fn needs_reading(&self, node: NodeId, now: Now) -> bool {
+        self.lock().skew.needs_sample(node, now.instant, now.wall_time)
     }
 
-    /// Records the clock reading in a member's reply to a ping. Returns the updated range of times that agree with most
-    /// members' clocks, or `None` if no ping was outstanding.
-    pub(crate) fn record_pong(&self, node: NodeId, wall_time: WallTime, now: Instant) -> Option<ClockBounds> {
+    /// Records a member's reply to a ping, and returns the updated summary of all clocks.
+    pub(crate) fn record(&self, node: NodeId, reading: ClockReading) -> ClockBounds {
         let mut state = self.lock();
-        let sent_at = state.pings.remove(&node)?;
-        state.skew.record_sample(node, wall_time, sent_at, now);
-        state.bounds = state.skew.bounds();
-        Some(state.bounds)
+        state.skew.record_sample(node, reading);
+        state.summarize()
     }
 
-    /// Drops the clock readings and outstanding pings of former members. Returns the range of times that agree with
-    /// most members' clocks, if it changed.
+    /// Drops the clock readings of former members. Returns the updated summary of all clocks, if there were any.
     pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) -> Option<ClockBounds> {
         let mut state = self.lock();
-        state.pings.retain(|node, _| is_member(*node));
-        state.skew.retain(is_member);
-        let bounds = state.skew.bounds();
-        (std::mem::replace(&mut state.bounds, bounds) != bounds).then_some(bounds)
+        state.skew.retain(is_member).then(|| state.summarize())
     }
 
     fn bounds(&self) -> ClockBounds {
@@ -86,20 +77,30 @@ impl PeerClocks {
     }
 }
 
-/// The state from which a node estimates its clock skew: the other members' clock readings, and the pings that await a
-/// reply.
+/// The other members' clock readings.
 #[derive(Debug, Default)]
 struct PeerClockState {
     skew: ClockSkew,
-    /// The range of times that agree with most members' clocks, cached because computing it from `skew` allocates.
+    /// The summary of `skew`, cached because computing it allocates.
     bounds: ClockBounds,
-    /// The send time of each member's outstanding ping.
-    pings: BTreeMap<NodeId, Instant>,
+}
+
+impl PeerClockState {
+    fn summarize(&mut self) -> ClockBounds {
+        self.bounds = self.skew.bounds();
+        self.bounds
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::types::Instant;
+
     use super::*;
+
+    fn reading(theirs: Now, own: Now) -> ClockReading {
+        ClockReading::immediate(theirs.wall_time, own.instant, own.wall_time)
+    }
 
     fn at_hour(hour: u64) -> Now {
         Now { instant: Instant::default(), wall_time: WallTime::from_millis(hour * 3_600_000) }
@@ -111,13 +112,10 @@ mod tests {
         let right = at_hour(10);
         let wrong = at_hour(12);
         for (node, clock) in (1..).map(NodeId::new).zip([right, wrong, wrong, wrong]) {
-            clocks.record_ping(node, clock.instant);
-            clocks.record_pong(node, clock.wall_time, clock.instant);
+            clocks.record(node, reading(clock, right));
         }
         assert!(!clocks.confirm(right));
-        clocks.record_ping(NodeId::new(2), wrong.instant);
         assert!(clocks.retain(|node| node == NodeId::new(1)).is_some());
-        assert_eq!(clocks.record_pong(NodeId::new(2), wrong.wall_time, wrong.instant), None);
         assert!(clocks.confirm(right) && !clocks.confirm(wrong));
     }
 
@@ -136,8 +134,7 @@ mod tests {
         ] {
             let clocks = PeerClocks::default();
             for (node, second) in (1..).map(NodeId::new).zip(others) {
-                clocks.record_ping(node, Instant::default());
-                clocks.record_pong(node, at(*second).wall_time, Instant::default());
+                clocks.record(node, reading(at(*second), at(own)));
             }
             assert_eq!(clocks.agreed_time(at(own)), agreed.map(|second| at(second).wall_time), "{own} {others:?}");
         }
@@ -150,8 +147,7 @@ mod tests {
         let wrong = at_hour(12);
         assert!(!clocks.confirm(right));
         for (node, corrected) in [(NodeId::new(1), wrong), (NodeId::new(2), right)] {
-            clocks.record_ping(node, right.instant);
-            clocks.record_pong(node, right.wall_time, right.instant);
+            clocks.record(node, reading(right, right));
             assert!(clocks.confirm(right) && !clocks.confirm(wrong));
             assert_eq!(clocks.corrected_wall_time(wrong), corrected.wall_time);
         }

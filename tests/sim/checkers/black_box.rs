@@ -285,7 +285,7 @@ fn end_touch(sim: &mut SimCluster, id: u64, item: usize, outcome: TouchOutcome) 
 fn check_read(sim: &mut SimCluster, id: u64, address: &Address, reply: Option<&GetReply>) {
     let operation = &sim.workload.operations[&id];
     let began = operation.started_at / 1_000;
-    let wall_clocks = operation.clock_range.earliest.as_millis()..=sim.clock_range().latest.as_millis();
+    let wall_clocks = operation.clock_range.earliest.as_millis()..=sim.clock_range().latest_expiry.as_millis();
     let read = Read { began, quorum: quorum(&sim.options, operation), values: Vec::new(), wall_clocks };
     let holder = sim.workload.token_holder(operation.session);
     check_item(sim, &format_args!("operation {id}"), address, reply, read, Some(holder));

@@ -16,7 +16,7 @@ const UNKNOWN_WRITE: WriteId = WriteId::new(0);
 
 /// The earliest and latest wall-clock time among all simulated nodes, used to check TTL expiry under clock skew.
 ///
-/// A client computes an expiry time from the true time, but a node returns the value until its own clock reaches that
+/// A client computes an expiry time from the true time, but a node returns the value until the median clock reaches that
 /// time. Reads must return the value while no clock has reached the expiry, and must not once all clocks have. In
 /// between, either result is valid. No node may turn the value into a tombstone while it is live by any clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,6 +25,9 @@ pub(crate) struct ClockRange {
     pub(crate) earliest: WallTime,
     /// An upper bound on every node's wall clock.
     pub(crate) latest: WallTime,
+    /// The latest expiry time that a node may take as reached. If only one clock is wrong, that is the true time: I50
+    /// (one wrong clock shortens no lifetime).
+    pub(crate) latest_expiry: WallTime,
     /// The lower bound on all wall clocks that a node can derive from the known skew, which excludes drift.
     pub(crate) known_earliest: WallTime,
 }
@@ -254,7 +257,7 @@ impl ItemHistory {
             self.versions.iter().filter(|observed| observed.write_id == of.write_id).count() == 1
         };
         let is_live =
-            |observed: &ObservedVersion| !observed.tombstone && !observed.may_have_expired(clock_range.latest);
+            |observed: &ObservedVersion| !observed.tombstone && !observed.may_have_expired(clock_range.latest_expiry);
         let is_current = |observed: &ObservedVersion| {
             is_live(observed) && observed.replaced_by.is_empty() && !self.is_forgotten(observed.dot)
         };

@@ -372,7 +372,7 @@ impl Oracle {
             })
         };
         let hidden = |observed: &ObservedVersion| {
-            observed.tombstone || observed.may_have_expired(clock_range.latest) || is_duplicate(observed)
+            observed.tombstone || observed.may_have_expired(clock_range.latest_expiry) || is_duplicate(observed)
         };
         let is_hidden_in_context =
             |observed: &&ObservedVersion| context.vector.covers(observed.dot) && hidden(observed);

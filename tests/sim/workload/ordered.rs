@@ -171,7 +171,7 @@ fn check_page(sim: &mut SimCluster, page: &PendingPage, entries: &Entries, next:
     };
     for address in covered {
         let reply = items.iter().find(|item| item.address == address).map(|item| &item.item);
-        let wall_clocks = page.earliest_clock..=sim.clock_range().latest.as_millis();
+        let wall_clocks = page.earliest_clock..=sim.clock_range().latest_expiry.as_millis();
         let read = Read { began: page.began, quorum: Quorum::Strict, values: Vec::new(), wall_clocks };
         black_box::check_item(sim, &reader, &address, reply, read, None);
     }

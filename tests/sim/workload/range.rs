@@ -36,7 +36,7 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, id: u64, reply: RangeRepl
     }
     let is_lww = first.table().as_str() == sim.options.tables()[LWW_TABLE];
     let policy = if is_lww { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
-    let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
+    let clock_range = ClockRange { earliest: operation.clock_range.earliest, ..sim.clock_range() };
     for (sort, item_reply) in &reply.items {
         let Some(item_reply) = item_reply else { continue };
         let address = requests::with_sort_key(&first, sort.clone());
@@ -82,7 +82,7 @@ pub(crate) fn handle_scan_reply(sim: &mut SimCluster, id: u64, reply: &ScanReply
         let message = format!("scan {id} returned the keys of partition {partition} out of order");
         sim.report_violation(Checker::Siblings, message);
     }
-    let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
+    let clock_range = ClockRange { earliest: operation.clock_range.earliest, ..sim.clock_range() };
     let reader = format!("scan {id} (at n{})", operation.node + 1);
     for expected_item in &expected {
         let key = sim.oracle.items[expected_item.item].key.as_bytes();

@@ -68,7 +68,7 @@ fn handle_get_reply(sim: &mut SimCluster, id: u64, reply: GetReply) {
     let reader = format!("operation {id} (session {}, at n{node}, completed at {now} ms)", operation.session);
     let address = sim.oracle.items[item].address.clone();
     sim.log(|| format!("{reader} read {address:?}: versions {}, vector {:?}", reply.versions.len(), context.vector));
-    let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
+    let clock_range = ClockRange { earliest: operation.clock_range.earliest, ..sim.clock_range() };
     let started_at = if cloned_node::may_read_purged(sim, operation.node) { 0 } else { operation.started_at };
     if let Err(violation) =
         sim.oracle.check_read(item, &reply.versions, &context, (&operation.required, started_at), clock_range, &reader)

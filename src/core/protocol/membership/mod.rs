@@ -80,7 +80,7 @@ mod suspicion;
 mod table;
 mod tick;
 
-pub use clock_skew::{ClockBounds, ClockSkew};
+pub use clock_skew::{ClockBounds, ClockReading, ClockSkew};
 pub use config::{DATAGRAM_BYTES_MAX, MEMBERS_MAX, MembershipConfig};
 pub use counters::GossipCounters;
 pub use message::RECORD_BYTES_MAX;

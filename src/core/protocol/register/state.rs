@@ -6,15 +6,17 @@ use bytes::Bytes;
 
 use super::{CallerReceipt, CallerReceipts, Change, Condition, Outcome, ProposalId, ReceiptKey, Revision};
 use crate::types::limits::HLC_AHEAD_MAX;
-use crate::types::{Address, Expiry, Hlc, WallTime, WriteId};
+use crate::types::{Address, Expiry, Hlc, TtlClock, WallTime, WriteId};
 use crate::version::{Lifetime, Siblings, Version, WriteOrigin, checksum};
 use crate::wire::{GetReply, UpdateRequest};
 
 /// The times that a coordinator needs to evaluate a batch. They never decide the order of writes.
 #[derive(Debug, Clone, Copy)]
 pub struct RegisterClock {
-    /// The wall-clock time, from which TTLs are counted.
+    /// The wall-clock time, which revisions follow.
     pub now: WallTime,
+    /// The times at which TTLs start and end.
+    pub ttl: TtlClock,
     /// The time by which `now` is ahead of most members' clocks.
     pub lead: Duration,
     /// The cut of the purge epoch, which is a lower bound for new revisions.
@@ -26,6 +28,13 @@ pub struct RegisterClock {
 }
 
 impl RegisterClock {
+    /// Returns the times of a node whose clock is right, before the first purge epoch and without a default TTL.
+    #[must_use]
+    pub const fn at(now: WallTime, receipt_window: Duration) -> Self {
+        let ttl = TtlClock::at(now);
+        Self { now, ttl, lead: Duration::ZERO, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER }
+    }
+
     fn timestamp(&self) -> Hlc {
         Hlc::at(self.now).max(self.cut)
     }
@@ -49,7 +58,7 @@ impl RegisterClock {
         match requested {
             Expiry::EXPLICIT_NEVER => Expiry::NEVER,
             Expiry::NEVER => self.default_expiry,
-            explicit => explicit.resolve(self.now),
+            explicit => explicit.resolve(self.ttl.start),
         }
     }
 }
@@ -119,7 +128,7 @@ impl RegisterState {
 
     /// Deletes the value if it has expired, and returns whether it had.
     pub fn expire(&mut self, clock: &RegisterClock) -> bool {
-        let is_expired = self.value.as_ref().is_some_and(|value| !value.is_live(clock.now));
+        let is_expired = self.value.as_ref().is_some_and(|value| !value.is_live(clock.ttl.end));
         if is_expired {
             self.replace(None, clock);
             self.mark_changed(clock);

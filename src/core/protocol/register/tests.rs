@@ -14,7 +14,7 @@ const NOW: u64 = 1_000_000;
 
 fn clock(now: u64) -> RegisterClock {
     let (now, receipt_window) = (WallTime::from_millis(now), Duration::from_secs(300));
-    RegisterClock { now, lead: Duration::ZERO, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER }
+    RegisterClock::at(now, receipt_window)
 }
 
 fn address(table: &'static str) -> Address {

@@ -242,8 +242,7 @@ fn client_requests() {
 #[test]
 fn linearizable_writes_and_votes() {
     let (now, receipt_window) = (WallTime::from_millis(5), Duration::from_secs(1));
-    let clock =
-        RegisterClock { now, lead: Duration::ZERO, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER };
+    let clock = RegisterClock::at(now, receipt_window);
     let (write_id, revision) = (WriteId::generate(now, 1), Revision::default());
     let [put, add] = [Change::put("1"), Change::add(1)]
         .map(|change| UpdateRequest::new(address(), write_id, Condition::Revision(revision), change));

@@ -21,6 +21,23 @@ const _: () = assert!(TTL_MAX.as_millis() < MILLIS_END as u128 / 2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Expiry(u64);
 
+/// The current time for the purposes of TTLs. Its two readings differ while a node cannot tell which clock is right.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TtlClock {
+    /// The time from which a new TTL counts. One wrong clock cannot make it early.
+    pub start: WallTime,
+    /// The time with which expiry times are compared. One wrong clock cannot advance it.
+    pub end: WallTime,
+}
+
+impl TtlClock {
+    /// Returns the readings of a single clock that shows `now`.
+    #[must_use]
+    pub const fn at(now: WallTime) -> Self {
+        Self { start: now, end: now }
+    }
+}
+
 /// An invalid TTL or expiry time in a request. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ExpiryError {

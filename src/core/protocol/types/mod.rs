@@ -18,7 +18,7 @@ mod time;
 pub use address::{Address, AddressError, SortKey, TableKindError, TableName};
 pub use durability::Durability;
 pub use excerpt::{excerpt, shorten};
-pub use expiry::{Expiry, ExpiryError};
+pub use expiry::{Expiry, ExpiryError, TtlClock};
 pub use grouping::{Grouping, end_of_prefix};
 pub use histogram::{BatchSizes, Histogram, Scale, Seconds, SiblingCounts};
 pub use host_port::{HostPort, HostPortError};

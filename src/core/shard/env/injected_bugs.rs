@@ -179,6 +179,12 @@ pub enum InjectedBug {
     JoinRunningRound,
     /// Violates I16 (registers are linearizable): a coordinator hides an expired value instead of deleting it.
     ExpireWithoutWrite,
+    /// Violates I50 (one wrong clock shortens no lifetime): a TTL starts by the coordinator's clock.
+    StartTtlByOwnClock,
+    /// Violates I50 (one wrong clock shortens no lifetime): a value expires by the coordinator's clock.
+    EndTtlByOwnClock,
+    /// Violates I50 (one wrong clock shortens no lifetime): a node that has just started uses its own clock.
+    TrustUnsampledClock,
     /// Violates I16 (registers are linearizable): a round needs no majority in the pending replica sets.
     VoteCurrentSetOnly,
     /// Violates I16 (registers are linearizable): a range read returns a row that is not at rest.

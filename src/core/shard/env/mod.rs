@@ -47,7 +47,7 @@ use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::ring::{KeyHash, LayoutId, ReplicaConfig, ReplicaRole, partition_of};
 use quorate_protocol::types::{
-    Address, ConflictPolicy, Durability, Hlc, Instant, NodeId, PartitionId, QuorumSize, TableName, WallTime,
+    Address, ConflictPolicy, Durability, Hlc, Instant, NodeId, PartitionId, QuorumSize, TableName, TtlClock, WallTime,
 };
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
@@ -286,6 +286,26 @@ impl ShardEnv {
         let is_skewed = self.clock_skew_ms(now).is_some();
         let error = if is_skewed { self.clock_bounds.error(now.instant, now.wall_time) } else { 0 };
         WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(error))
+    }
+
+    /// Returns the times at which TTLs start and end now: I50 (one wrong clock shortens no lifetime).
+    pub(crate) fn ttl_clock(&self, now: Now) -> TtlClock {
+        let mut clock = self.clock_bounds.ttl_clock(now.instant, now.wall_time);
+        if self.has_bug(InjectedBug::StartTtlByOwnClock) {
+            clock.start = now.wall_time;
+        }
+        if self.has_bug(InjectedBug::EndTtlByOwnClock) {
+            clock.end = now.wall_time;
+        }
+        clock
+    }
+
+    /// Returns whether this node has read no other clock yet, although a peer is up. A lone node uses its own.
+    pub(crate) fn awaits_clock_sample(&self) -> bool {
+        if self.has_bug(InjectedBug::TrustUnsampledClock) {
+            return false;
+        }
+        self.clock_bounds == ClockBounds::NONE && self.view.others().any(|peer| self.peers.is_up(peer))
     }
 
     /// Returns the time by which `now` is ahead of most members' clocks, however small.

@@ -96,9 +96,15 @@ impl ShardContext<'_> {
     }
 
     /// Returns whether this node can determine which values of `item` have expired. It cannot if its clock is known to
-    /// be wrong.
+    /// be wrong, or has yet to be compared.
     pub(crate) fn can_evaluate_expiry(&self, item: &Siblings) -> bool {
-        self.env.clock_skew_ms(self.now).is_none() || item.due_times().expiry.is_none()
+        self.env.clock_skew_ms(self.now).is_none() && !self.env.awaits_clock_sample()
+            || item.due_times().expiry.is_none()
+    }
+
+    /// Returns the time with which expiry times are compared.
+    pub(crate) fn expiry_time(&self) -> WallTime {
+        self.env.ttl_clock(self.now).end
     }
 
     fn is_due(&self, due: DueTimes) -> bool {

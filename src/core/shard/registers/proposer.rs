@@ -462,10 +462,11 @@ impl Proposer {
     fn clock(&self, cx: &ShardContext<'_>) -> RegisterClock {
         let env = cx.env();
         let now = cx.env().corrected_wall_time(cx.now());
-        let default_expiry = env.view.default_expiry(self.address.table(), now);
+        let ttl = env.ttl_clock(cx.now());
+        let default_expiry = env.view.default_expiry(self.address.table(), ttl.start);
         let receipt_window = TableClass::of(self.address.table().as_bytes()).receipt_window(env.config.receipt_window);
         let lead = env.clock_lead(Now { wall_time: now, ..cx.now() });
-        RegisterClock { now, lead, cut: env.purge.cut, receipt_window, default_expiry }
+        RegisterClock { now, ttl, lead, cut: env.purge.cut, receipt_window, default_expiry }
     }
 
     fn header(&self, cx: &ShardContext<'_>, kind: Kind) -> Header {
@@ -656,7 +657,8 @@ fn cannot_coordinate(reason: impl std::fmt::Display) -> Failure {
 
 /// Deletes the value if it has expired. That is permanent, so it needs a clock that other members have confirmed.
 ///
-/// Without one, fails unless the value is known to be live, so that another owner serves the request.
+/// Without one, fails unless the value is known to be live, so that another owner serves the request. That includes a
+/// value that the batch has just written, whose TTL would have started by a doubtful clock.
 fn expire(cx: &ShardContext<'_>, state: &mut RegisterState, clock: &RegisterClock) -> Result<(), Failure> {
     if state.expires_at() == Expiry::NEVER {
         return Ok(());
@@ -669,7 +671,8 @@ fn expire(cx: &ShardContext<'_>, state: &mut RegisterState, clock: &RegisterCloc
         return Ok(());
     }
     let unconfirmed = "the value has expired by its clock, which no other member has confirmed; retry on another node";
-    let reason = clock_skew_error(cx).or_else(|| state.expires_at().is_expired(clock.now).then(|| unconfirmed.into()));
+    let is_expired = state.expires_at().is_expired(clock.ttl.end);
+    let reason = clock_skew_error(cx).or_else(|| is_expired.then(|| unconfirmed.into()));
     match reason {
         Some(reason) => Err(cannot_coordinate(reason)),
         None => Ok(()),
@@ -691,7 +694,7 @@ fn inject_state_bug(cx: &ShardContext<'_>, base: &Siblings, clock: &RegisterCloc
         state.receipts = std::mem::replace(state, RegisterState::of(base, Hlc::ZERO)).receipts;
     }
     if cx.env().has_bug(InjectedBug::ExpireWithoutWrite)
-        && base.versions().iter().any(|version| !version.is_live(clock.now))
+        && base.versions().iter().any(|version| !version.is_live(clock.ttl.end))
     {
         state.receipts = std::mem::replace(state, RegisterState::of(&Siblings::default(), base.hlc())).receipts;
     }

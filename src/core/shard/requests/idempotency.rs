@@ -123,7 +123,7 @@ pub(super) fn try_handle_retry(
     }
     cx.env_mut().counters.retries_recognized += 1;
     let token = put.context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
-    put.stage = PutStage::Minted { dot, token, versions: live_version_count(item, cx.now().wall_time) };
+    put.stage = PutStage::Minted { dot, token, versions: live_version_count(item, cx.expiry_time()) };
     operation.start_write_quorum(cx.env());
     let record = replicator.replicate(cx, id, item, &[]);
     let logged = cx.log_acknowledged(&key, existing, item);

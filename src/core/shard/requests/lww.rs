@@ -40,8 +40,11 @@ pub(super) fn needs_clock(cx: &ShardContext<'_>, request: &PutRequest) -> bool {
     expires || request.preserved_time.is_some() || settings.conflicts == ConflictPolicy::LastWriterWins
 }
 
-/// Returns an error message if this node's clock is known to be wrong.
+/// Returns an error message if this node's clock is known to be wrong, or has yet to be compared.
 pub(crate) fn clock_skew_error(cx: &ShardContext<'_>) -> Option<String> {
+    if cx.env().awaits_clock_sample() {
+        return Some("its clock has not been compared with another member's yet; retry".to_owned());
+    }
     let skew_ms = cx.env().clock_skew_ms(cx.now())?;
     let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
     let name = cx.env().view.roster.name_of(cx.env().view.me);

@@ -240,7 +240,7 @@ impl RangeCoordinator {
         let owners = *cx.env().owners(partition);
         let local_slot = owners.slot_of(cx.env().view.my_index());
         let local_slot = local_slot.expect("a range is routed here only if this node owns its partition");
-        let range = key_range(&request, partition, hash, cx.now().wall_time)?;
+        let range = key_range(&request, partition, hash, cx.expiry_time())?;
         let deadline = deadline_of(source, &header);
         self.last_id += 1;
         let query_id = self.last_id;
@@ -490,7 +490,7 @@ impl RangeCoordinator {
         let was_unverified = cx.is_key_unverified(partition, &from);
         let limit = usize::MAX;
         let bytes = usize::MAX;
-        let now = cx.now().wall_time;
+        let now = cx.expiry_time();
         let contents = RangeContents::Hashes;
         let range = KeyRange { partition, from, until, reverse, limit, bytes, contents, uses_index, grouping, now };
         let scope = scope_of(&range);
@@ -654,7 +654,7 @@ impl RangeCoordinator {
             let mut reply =
                 item.filter(|item| cx.can_evaluate_expiry(item) && !query.needs_round(cx, item)).map(|item| {
                     let revision = item.register().is_some().then(|| Revision::new(item.hlc().to_bits()).to_token());
-                    let mut visible = item.into_visible(cx.now().wall_time).with_policy(policy);
+                    let mut visible = item.into_visible(cx.expiry_time()).with_policy(policy);
                     visible.live.iter_mut().for_each(|version| query.trim_value(&last_sort_key, version));
                     GetReply {
                         token: revision.unwrap_or_else(|| signer.token(&visible.context, item_sort)),
@@ -742,7 +742,7 @@ impl RangeQuery {
         }
         !is_confirmed
             || self.lacks_proposer(cx, item.proposal_summary())
-            || item.versions().iter().any(|version| version.lifetime.expires_at.is_expired(cx.now().wall_time))
+            || item.versions().iter().any(|version| version.lifetime.expires_at.is_expired(cx.expiry_time()))
     }
 
     /// Returns whether `proposal` may have a successor that only an uncounted owner has.

@@ -20,7 +20,7 @@ use crate::quorum::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot, Writ
 pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -> Option<usize> {
     let quorum = &operation.read.as_ref()?.quorum;
     let merged = quorum.merged();
-    let mut visible = merged.visible(cx.now().wall_time).with_policy(cx.env().view.policy(operation.address.table()));
+    let mut visible = merged.visible(cx.expiry_time()).with_policy(cx.env().view.policy(operation.address.table()));
     let versions = visible.live.len();
     if versions < merged.versions().len() {
         // The reply is charged for its values, so they must not keep the hidden ones of their record in memory.

@@ -39,7 +39,7 @@ pub(super) fn apply_touch(
     item: &mut Siblings,
 ) -> Result<Dot, Failure> {
     let put = operation.request.put();
-    let clock = cx.env().corrected_wall_time(cx.now());
+    let clock = cx.expiry_time();
     let requested = resolve_expiry(cx, &put.request, arrival);
     // Every owner must get the touch before the purge horizon passes either the old expiry or the new one.
     let cut = cx.env().purge.cut.wall_time();

@@ -144,7 +144,7 @@ pub(super) fn apply_write(
     let partition = operation.partition;
     let key = operation.key.clone();
     let token = context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
-    let versions = live_version_count(item, cx.now().wall_time);
+    let versions = live_version_count(item, cx.expiry_time());
     operation.request.put_mut().stage = PutStage::Minted { dot, token, versions };
     operation.start_write_quorum(cx.env());
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
@@ -223,13 +223,16 @@ fn add_version(
     Ok(dot)
 }
 
-/// Returns the expiry that is stored for a request.
+/// Returns the expiry that is stored for a request. A TTL counts from the request's `arrival`.
 pub(super) fn resolve_expiry(cx: &ShardContext<'_>, request: &PutRequest, arrival: WallTime) -> Expiry {
+    // `arrival` is by the clock of timestamps, which can be minutes off.
+    let age = cx.env().corrected_wall_time(cx.now()).as_millis().saturating_sub(arrival.as_millis());
+    let start = WallTime::from_millis(cx.env().ttl_clock(cx.now()).start.as_millis().saturating_sub(age));
     // In a request, `NEVER` means "not specified" and selects the table's default TTL. `EXPLICIT_NEVER` overrides it.
     match (request.mode.is_delete(), request.expires_at) {
         (true, _) | (false, Expiry::EXPLICIT_NEVER) => Expiry::NEVER,
-        (false, Expiry::NEVER) => cx.env().view.default_expiry(request.address.table(), arrival),
-        (false, explicit) => explicit.resolve(arrival),
+        (false, Expiry::NEVER) => cx.env().view.default_expiry(request.address.table(), start),
+        (false, explicit) => explicit.resolve(start),
     }
 }
 

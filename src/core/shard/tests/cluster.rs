@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::latency::LinkEvent;
-use quorate_protocol::membership::ClockSkew;
+use quorate_protocol::membership::{ClockReading, ClockSkew};
 use quorate_protocol::purge::{
     DiskOrigin, PurgeBug, PurgeConfig, PurgeOutput, PurgeState, PurgeTracker, QUIET_EPOCHS, StaleDisk,
 };
@@ -230,11 +230,18 @@ impl TestCluster {
 
     /// Gives a node clock samples in which all other members have the cluster's wall time.
     pub(super) fn sample_clocks(&mut self, at: usize) {
-        let (mut clock_skew, now) = (ClockSkew::default(), self.now);
-        for node in other_members(&self.views[at]) {
-            clock_skew.record_sample(node, now.wall_time, now.instant, now.instant);
+        self.set_peer_clocks(at, &vec![0; other_members(&self.views[at]).count()]);
+    }
+
+    /// Gives a node samples of the first other members, whose clocks are ahead of its own by these milliseconds.
+    pub(super) fn set_peer_clocks(&mut self, at: usize, leads_ms: &[i64]) {
+        let Now { instant, wall_time } = self.now;
+        let mut clock_skew = ClockSkew::default();
+        for (node, lead) in other_members(&self.views[at]).zip(leads_ms) {
+            let reported = WallTime::from_millis(wall_time.as_millis().saturating_add_signed(*lead));
+            clock_skew.record_sample(node, ClockReading::immediate(reported, instant, wall_time));
         }
-        self.nodes[at].shard.as_mut().unwrap().set_clock_bounds(clock_skew.bounds());
+        self.shard_mut(at).set_clock_bounds(clock_skew.bounds());
     }
 
     /// Executes the outputs of a node's purge tracker.

@@ -10,21 +10,90 @@ fn expiring_put(id: u64) -> PutRequest {
     PutRequest { expires_at: Expiry::relative(TTL).unwrap(), consistency: Consistency::strict(1), ..put }
 }
 
-/// Gives the first node one clock sample per peer, each ahead of its own clock by the given number of milliseconds.
-fn set_peer_clocks(cluster: &mut TestCluster, offsets_ms: &[i64]) {
-    let (mut skew, now) = (ClockSkew::default(), cluster.now);
-    for (node, offset) in (2..).zip(offsets_ms) {
-        let reading = WallTime::from_millis(now.wall_time.as_millis().saturating_add_signed(*offset));
-        skew.record_sample(NodeId::new(node), reading, now.instant, now.instant);
+/// Returns the number of values that a get and a range through the first node find at `address`.
+fn visible_counts(cluster: &mut TestCluster, address: &Address) -> [usize; 2] {
+    let id = cluster.send_request(0, Kind::Range, RangeRequest::from(address.clone()).to_body().into());
+    let Response::Range(page) = cluster.finish(id) else { panic!("the range has failed") };
+    let listed = page.items.iter().filter(|(_, item)| item.as_ref().is_none_or(|item| !item.versions.is_empty()));
+    [cluster.get(0, address, 2).unwrap_get().versions.len(), listed.count()]
+}
+
+/// Writes a value with [`TTL`] through the first node, and returns its stored expiry.
+fn write_with_ttl(cluster: &mut TestCluster, address: &Address) -> Expiry {
+    let expires_at = Expiry::relative(TTL).unwrap();
+    if address.table().is_linearizable() {
+        let change = Change::Put { value: "v".into(), expires_at, preserved_time: None };
+        let write_id = WriteId::generate(cluster.now.wall_time, 1);
+        let update = UpdateRequest::new(address.clone(), write_id, Condition::None, change);
+        let id = cluster.send_request(0, Kind::Update, update.to_body().into());
+        cluster.finish(id);
+    } else {
+        cluster.put(0, &PutRequest { expires_at, ..put_request(address, 1, "v", &Bytes::new()) }).unwrap_put();
     }
-    cluster.shard_mut(0).set_clock_bounds(skew.bounds());
+    cluster.deliver_all();
+    cluster.stored_item(1, address).versions()[0].lifetime.expires_at
+}
+
+#[test]
+fn i50_clock_that_is_minutes_ahead_hides_and_deletes_no_value() {
+    for (table, leads) in [("t", &[-120_000; 2][..]), ("t", &[-120_000]), ("t.cas", &[-120_000; 2])] {
+        for bug in [None, Some(InjectedBug::EndTtlByOwnClock)] {
+            let mut cluster = three_synced_nodes(Durability::Os);
+            let k = table_address(table, "k");
+            cluster.inject_bug(bug);
+            write_with_ttl(&mut cluster, &k);
+            shift_clocks(&mut cluster, 2);
+            cluster.set_peer_clocks(0, leads);
+            assert_eq!(visible_counts(&mut cluster, &k) == [1, 1], bug.is_none(), "{table}");
+            cluster.jump_time(TTL);
+            assert_eq!(cluster.get(0, &k, 2).unwrap_get().versions.len(), 0, "{table}");
+        }
+    }
+}
+
+#[test]
+fn i50_clock_that_is_minutes_behind_starts_no_ttl_early() {
+    for (table, leads) in [("t", &[120_000; 2][..]), ("t", &[120_000]), ("t.cas", &[120_000; 2])] {
+        for bug in [None, Some(InjectedBug::StartTtlByOwnClock)] {
+            let mut cluster = three_synced_nodes(Durability::Os);
+            cluster.inject_bug(bug);
+            let right = Expiry::after(TTL, cluster.now.wall_time).unwrap();
+            shift_clocks(&mut cluster, -2);
+            cluster.set_peer_clocks(0, leads);
+            assert_eq!(write_with_ttl(&mut cluster, &table_address(table, "k")) >= right, bug.is_none(), "{table}");
+        }
+    }
+}
+
+#[test]
+fn i50_node_without_a_clock_sample_leaves_ttls_to_other_owners() {
+    for table in ["t", "t.cas"] {
+        for bug in [None, Some(InjectedBug::TrustUnsampledClock)] {
+            let mut cluster = three_synced_nodes(Durability::Os);
+            cluster.inject_bug(bug);
+            let right = Expiry::after(TTL, cluster.now.wall_time).unwrap();
+            shift_clocks(&mut cluster, -2);
+            cluster.set_peer_clocks(0, &[]);
+            assert_eq!(write_with_ttl(&mut cluster, &table_address(table, "k")) >= right, bug.is_none(), "{table}");
+        }
+    }
+}
+
+#[test]
+fn lone_survivor_without_a_clock_sample_serves_ttls() {
+    let mut cluster = three_nodes();
+    cluster.crash_all(&[1, 2]);
+    cluster.set_peer_clocks(0, &[]);
+    let put = expiring_put(1);
+    cluster.put(0, &put).unwrap_put();
+    assert_eq!(cluster.get(0, &put.address, 1).unwrap_get().versions.len(), 1);
 }
 
 #[test]
 fn node_with_a_wrong_clock_leaves_expiry_times_to_other_owners() {
     let mut cluster = three_nodes();
     let put = expiring_put(1);
-    set_peer_clocks(&mut cluster, &[HOUR_MS, HOUR_MS]);
+    cluster.set_peer_clocks(0, &[HOUR_MS, HOUR_MS]);
     let expected = Expiry::after(TTL, cluster.now.wall_time).unwrap();
     cluster.put(0, &put).unwrap_put();
     assert_eq!(cluster.get(0, &put.address, 3).unwrap_get().versions[0].lifetime.expires_at, expected);
@@ -40,7 +109,7 @@ fn node_whose_clock_differs_from_only_peer_does_not_evaluate_expiry() {
     let mut cluster = three_nodes();
     let put = expiring_put(1);
     cluster.crash(2);
-    set_peer_clocks(&mut cluster, &[-HOUR_MS]);
+    cluster.set_peer_clocks(0, &[-HOUR_MS]);
     cluster.put(0, &put).unwrap_put();
     assert_eq!(cluster.get(0, &put.address, 2).unwrap_get().versions.len(), 1);
     assert_eq!(shard(&cluster, 0).counters().forwarded_to_owner, 2);
@@ -54,7 +123,7 @@ fn expired_value_is_dropped_only_if_another_member_confirms_the_clock() {
         let mut cluster = TestCluster::new(nodes.into(), nodes, Durability::Os);
         cluster.put(0, &expiring_put(1)).unwrap_put();
         (1..nodes).for_each(|at| cluster.crash(at.into()));
-        set_peer_clocks(&mut cluster, offsets);
+        cluster.set_peer_clocks(0, offsets);
         cluster.advance(2 * TTL + HLC_AHEAD_MAX);
         run_handoff(&mut cluster);
         assert_eq!(shard(&cluster, 0).counters().values_expired, expected, "{nodes} nodes, offsets {offsets:?}");

@@ -1,8 +1,6 @@
 //! Tests of basic reads and writes and of the core invariants. A prefix such as `i3_` names the invariant in
 //! `src/docs/internals/invariants.md` that a test checks.
 
-use quorate_protocol::membership::ClockBounds;
-
 use super::*;
 
 #[test]
@@ -472,12 +470,12 @@ fn last_writer_wins_table_keeps_one_version() {
 fn lww_item_with_future_timestamp_stays_writable_and_deletable() {
     let mut cluster = three_nodes();
     let k = table_address("latest", "k");
-    // Discard all clock samples, so that no node detects the wrong clock.
-    cluster.nodes.iter_mut().for_each(|node| node.shard.as_mut().unwrap().set_clock_bounds(ClockBounds::NONE));
     let wall_time = cluster.now.wall_time;
     cluster.now.wall_time = WallTime::from_millis(wall_time.as_millis() + 365 * 24 * 3_600_000);
+    cluster.sample_clocks(0);
     cluster.put(0, &put_request(&k, 1, "future", &Bytes::new())).unwrap_put();
     cluster.now.wall_time = wall_time;
+    cluster.sample_clocks(0);
     for at in 0..3 {
         let id = 10 * (at as u128 + 1);
         cluster.put(at, &put_request(&k, id, "blind", &Bytes::new())).unwrap_put();
@@ -496,12 +494,13 @@ fn lww_item_with_future_timestamp_stays_writable_and_deletable() {
 fn future_timestamp_passes_to_every_later_write() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.nodes.iter_mut().for_each(|node| node.shard.as_mut().unwrap().set_clock_bounds(ClockBounds::NONE));
     let wall_time = cluster.now.wall_time;
     cluster.now.wall_time = WallTime::from_millis(wall_time.as_millis() + 365 * 24 * 3_600_000);
+    cluster.sample_clocks(0);
     cluster.put(0, &put_request(&k, 1, "future", &Bytes::new())).unwrap_put();
     let future = cluster.stored_item(0, &k).hlc();
     cluster.now.wall_time = wall_time;
+    cluster.sample_clocks(0);
     cluster.put(1, &PutRequest { mode: WriteMode::Replace, ..put_request(&k, 2, "next", &Bytes::new()) }).unwrap_put();
     let next = cluster.stored_item(1, &k).hlc();
     assert!(next > future);
@@ -515,11 +514,6 @@ fn node_with_wrong_clock_forwards_lww_writes() {
     let mut cluster = three_nodes();
     let k = table_address("latest", "k");
     let right = cluster.now;
-    let mut clock_skew = ClockSkew::default();
-    for id in [2, 3] {
-        clock_skew.record_sample(NodeId::new(id), right.wall_time, right.instant, right.instant);
-    }
-    cluster.shard_mut(0).set_clock_bounds(clock_skew.bounds());
     // Set the shared wall clock ahead only while n1 handles the request.
     let request_first = |cluster: &mut TestCluster, put: &PutRequest| {
         cluster.now.wall_time = WallTime::from_millis(right.wall_time.as_millis() + 24 * 3_600_000);

@@ -55,11 +55,7 @@ impl Scenario {
 
     /// Tells a node that all other clocks are an hour behind its own.
     fn break_clock(&mut self, at: usize) {
-        let now = self.cluster.now;
-        let reading = WallTime::from_millis(now.wall_time.as_millis() - 3_600_000);
-        let mut skew = ClockSkew::default();
-        (10..12).for_each(|node| skew.record_sample(NodeId::new(node), reading, now.instant, now.instant));
-        self.cluster.shard_mut(at).set_clock_bounds(skew.bounds());
+        self.cluster.set_peer_clocks(at, &[-3_600_000; 2]);
     }
 
     fn call(&mut self, at: usize, kind: Kind, body: &impl Body) -> Response {

@@ -59,7 +59,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::LinkStats;
-use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
 use quorate_protocol::replica::{ItemKey, KeyKind};

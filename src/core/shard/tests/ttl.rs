@@ -166,7 +166,7 @@ fn values_keep_their_bytes_until_other_members_confirm_the_clock() {
     cluster.put(0, &put_with_ttl(&cluster, &address("k"), 1, "v", 60 * MINUTE)).unwrap_put();
     // Two nodes have samples that contradict their clocks, and one has no samples.
     shift_clocks(&mut cluster, 365 * 24 * 60);
-    cluster.shard_mut(0).set_clock_bounds(ClockSkew::default().bounds());
+    cluster.set_peer_clocks(0, &[]);
     cluster.jump_time(MINUTE);
     assert_eq!(expired_count(&cluster), 0);
     cluster.sample_clocks(0);

@@ -7,7 +7,7 @@ use quorate_protocol::merkle::{ListedItem, index_order};
 use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::{ItemKey, ScanOrder};
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{Address, Expiry, Hlc, NodeId, WallTime};
+use quorate_protocol::types::{Address, Hlc, NodeId, WallTime};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Decision, FailureCode, ScanReply, ScanRequest, ScannedItem, UpdateReply, UpdateRequest};
 
@@ -36,13 +36,7 @@ pub fn evaluate(
     is_repeat: bool,
     now: WallTime,
 ) -> Result<UpdateReply, FailureCode> {
-    let clock = RegisterClock {
-        now,
-        lead: Duration::ZERO,
-        cut: Hlc::ZERO,
-        receipt_window: Duration::from_mins(5),
-        default_expiry: Expiry::NEVER,
-    };
+    let clock = RegisterClock::at(now, Duration::from_mins(5));
     let mut register = RegisterState::of(item, Hlc::ZERO);
     let evaluation = register.apply(request, is_repeat, &clock);
     let CallerReceipt { outcome, revision, write_id, .. } = match evaluation {

@@ -3,6 +3,7 @@
 use quorate_config::ServerConfig;
 use quorate_frontend::Backend as _;
 use quorate_pki::{Authority, CertTime, Credentials, ReloadableCredentials, Role};
+use quorate_protocol::membership::ClockReading;
 use quorate_protocol::ring::{RingParameters, Roster};
 use quorate_protocol::types::{
     BootGeneration, ClusterId, DiskId, Histogram, Instant as Stopwatch, NodeId, PartitionId, WallTime,
@@ -150,8 +151,8 @@ fn backend_corrects_a_clock_that_status_reports_as_wrong() {
         let now = shared.clock.now();
         let theirs = now.wall_time.as_millis().saturating_sub_signed(offset_ms);
         for node in [2, 3].map(NodeId::new) {
-            shared.peer_clocks.record_ping(node, now.instant);
-            shared.peer_clocks.record_pong(node, WallTime::from_millis(theirs), now.instant);
+            let reading = ClockReading::immediate(WallTime::from_millis(theirs), now.instant, now.wall_time);
+            shared.peer_clocks.record(node, reading);
         }
         assert_eq!(monitor.status().clock_skew_ms.signum(), offset_ms.signum());
         assert!(Duration::from_millis(shared.now().as_millis().abs_diff(theirs)) < HOUR / 2, "{offset_ms}");

@@ -8,6 +8,7 @@ pub(crate) mod attempts;
 pub(crate) mod options;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_history::register::{self as history, CheckError, RegisterHistory, WriteHandle};
@@ -191,7 +192,8 @@ impl RegisterWorkload {
         let began = sim.now / 1_000;
         let handle = match &request {
             RegisterRequest::Update(update, _) => {
-                self.history(sim, item).map(|history| history.begin_write(began, describe(&sim.options, update)))
+                let write = describe(sim, update);
+                self.history(sim, item).map(|history| history.begin_write(began, write))
             }
             _ => None,
         };
@@ -242,10 +244,12 @@ impl RegisterWorkload {
             .map_or(Condition::Absent, |revision| Condition::Revision(*revision));
         let condition =
             rng.pick(&[Condition::None, Condition::None, Condition::Absent, Condition::Present, seen, seen]);
-        let expires_at = match rng.chance(options.expiring) {
-            true => Expiry::from_millis(sim.wall_clock() + (2_000 >> rng.below(10))).expect("the time is in range"),
-            false => Expiry::NEVER,
-        };
+        let ttl = rng.chance(options.expiring).then(|| Duration::from_millis(2_000 >> rng.below(10)));
+        let mut expires_at = ttl.map_or(Ok(Expiry::NEVER), Expiry::relative).expect("the TTL is valid");
+        // If several clocks are wrong, the checker cannot tell when the coordinator starts a TTL.
+        if sim.options.nemesis.only_wrong_clock.is_none() {
+            expires_at = expires_at.resolve(WallTime::from_millis(sim.wall_clock()));
+        }
         let change = if rng.chance(options.deletes) {
             Change::Delete
         } else if rng.chance(500_000) {
@@ -422,7 +426,7 @@ impl RegisterWorkload {
 }
 
 /// Translates a new write for the history checker.
-fn describe(options: &SimOptions, update: &UpdateRequest) -> history::Write {
+fn describe(sim: &SimCluster, update: &UpdateRequest) -> history::Write {
     let condition = match update.condition {
         Condition::None => history::Condition::None,
         Condition::Absent => history::Condition::Absent,
@@ -437,9 +441,11 @@ fn describe(options: &SimOptions, update: &UpdateRequest) -> history::Write {
         Change::Delete => (history::Change::Delete, Expiry::NEVER),
         Change::Resolve => unreachable!("a resolve only continues an earlier write"),
     };
-    let expires = expires_at.time().map(|time| {
+    let expires = expires_at.resolve(WallTime::from_millis(sim.wall_clock())).time().map(|time| {
         let at = time.as_millis() - WALL_START_MS.cast_unsigned();
-        match options.nemesis.clock_skew_ms_max {
+        match sim.options.nemesis.clock_skew_ms_max {
+            // I50 (one wrong clock shortens no lifetime). The TTL starts when the write is applied.
+            _ if sim.options.nemesis.only_wrong_clock.is_some() => at * 1_000..=u64::MAX,
             0 => at * 1_000..=at * 1_000,
             // A coordinator whose clock has drifted beyond the tolerated skew expires nothing.
             skew => at.saturating_sub(skew / 2 + DRIFT_MS_MAX) * 1_000..=u64::MAX,

@@ -23,6 +23,7 @@ fn owners_log_writes_and_expiry_but_no_promise_or_failed_condition() {
     s.cluster.deliver_all();
     s.cluster.now.wall_time =
         quorate_protocol::types::WallTime::from_millis(s.cluster.now.wall_time.as_millis() + 2_000);
+    s.cluster.sample_clocks(0);
     let expired = s.get().revision().unwrap();
     let expected = [deleted, written, expired].map(LoggedState::Revision);
     assert_eq!(logged(&mut s), [(); 3].map(|()| expected.to_vec()));

@@ -266,6 +266,7 @@ fn expired_value_stays_gone_for_a_slow_clock() {
         let written = s.cluster.now.wall_time.as_millis();
         [(0, 0), (1, 2_000), (2, 0)].map(|(at, ahead)| {
             s.cluster.now.wall_time = WallTime::from_millis(written + ahead);
+            s.cluster.sample_clocks(at);
             read_by_range(s, at, &ALL).or(Some(0))
         })
     });

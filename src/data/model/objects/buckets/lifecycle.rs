@@ -268,7 +268,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         bucket: &BucketName,
         cursor: &mut LifecycleCursor,
     ) -> Result<LifecycleStats, StoreError<I>> {
-        let now = self.items.now();
+        let now = self.items.expiry_time();
         let enabled = self.enabled_rules(bucket).await?;
         let rules_hash = xxh3_128(&record::encode(&enabled));
         if cursor.rules_hash != rules_hash || cursor.is_finished() && cursor.day != day(now) {
@@ -295,7 +295,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         range: Range<Bytes>,
         cursor: &mut LifecycleCursor,
     ) -> Result<LifecycleStats, StoreError<I>> {
-        let now = self.items.now();
+        let now = self.items.expiry_time();
         let mut stats = LifecycleStats::default();
         let first = with_sort_key(&first_manifest_address(bucket), range.start)?;
         let request = RangeRequest { until: range.end.clone(), limit: STEP_ITEMS, ..RangeRequest::from(first.clone()) };

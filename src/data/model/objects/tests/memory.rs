@@ -11,7 +11,7 @@ use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, 
 use quorate_protocol::replica::stripe_position;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::VERSIONS_MAX;
-use quorate_protocol::types::{ActorId, Address, Expiry, Hlc, Instant, OBJECT_GC_TABLE, WallTime};
+use quorate_protocol::types::{ActorId, Address, Hlc, Instant, OBJECT_GC_TABLE, WallTime};
 use quorate_protocol::version::{
     CausalContext, ConflictPolicy, Dot, Lifetime, Siblings, TokenKey, TokenKeys, Version, WriteOrigin,
 };
@@ -244,8 +244,7 @@ impl MemoryState {
         self.next_id += 1;
         // Write IDs never get too old, so only its condition can stop a delayed write.
         let (now, receipt_window) = (WallTime::from_millis(self.now), Duration::MAX);
-        let clock =
-            RegisterClock { now, lead: Duration::ZERO, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER };
+        let clock = RegisterClock::at(now, receipt_window);
         let mut state = RegisterState::of(&self.items.get(&request.address).cloned().unwrap_or_default(), Hlc::ZERO);
         let evaluation = state.apply(request, false, &clock);
         let (Evaluation::Executed(receipt) | Evaluation::Replayed(receipt)) = evaluation else { panic!("{request:?}") };

@@ -77,7 +77,7 @@ impl VersionScan {
         rules: &[LifecycleRule],
     ) -> Result<DueVersions, StoreError<I>> {
         let name = &self.name;
-        let now = store.items.now();
+        let now = store.items.expiry_time();
         let found = store.read(manifest_address(bucket, name)).await?;
         let head = Head::of(&found)?;
         if self.position.is_none() {

@@ -115,7 +115,7 @@ impl Server {
     fn apply(&mut self, request: &UpdateRequest) -> UpdateReply {
         let (now, receipt_window) = (self.now(), Duration::from_secs(300));
         let default_expiry = Expiry::relative(Duration::from_secs(3_600)).unwrap().resolve(now);
-        let clock = RegisterClock { now, lead: Duration::ZERO, cut: Hlc::ZERO, receipt_window, default_expiry };
+        let clock = RegisterClock { default_expiry, ..RegisterClock::at(now, receipt_window) };
         let Evaluation::Executed(receipt) = self.state.apply(request, false, &clock) else { panic!("{request:?}") };
         let is_applied = receipt.outcome.is_applied();
         self.applied += usize::from(is_applied);
