@@ -209,7 +209,9 @@ impl RegisterStore for ClientItemStore {
             self.require_writable(&request.address).map_err(WriteError::NotApplied)?;
         }
         let kind = RequestKind { attempt, receipt_key: request.receipt_key, ..Kind::Update.into() };
-        RetryingRequest::new(&self.shared, &request.address, kind, None, self.next_timeout()).run_update(request).await
+        let remaining = request.deadline.map_or(Duration::MAX, |deadline| deadline.since(self.instant()));
+        let timeout = self.next_timeout().min(remaining);
+        RetryingRequest::new(&self.shared, &request.address, kind, None, timeout).run_update(request).await
     }
 
     fn session(&self) -> &RegisterSession {

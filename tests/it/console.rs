@@ -57,7 +57,7 @@ fn fill(cluster: &TestCluster) {
     }
     cluster.put_object("photos/pets/cat.jpg", b"cat").expect("put the object");
     let (bucket, _) = parse_path("photos/pets");
-    cluster.with_client(async |client| client.objects().enable_versioning(&bucket).await).expect("enable versioning");
+    cluster.with_client(async |client| client.objects().start_versioning(&bucket).await).expect("enable versioning");
     for path in ["photos/pets/cat.jpg", "photos/pets/dog.jpg"] {
         cluster.put_object(path, b"newer").expect("put the object");
     }

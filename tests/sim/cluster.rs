@@ -356,7 +356,7 @@ impl SimCluster {
         u16::try_from(peer.as_index()).expect("at most 50 nodes")
     }
 
-    /// Updates the clock bounds of all shards, as if every node had just sampled the wall clock of every peer.
+    /// Updates the clock samples of all shards, as if every node had just sampled the wall clock of every peer.
     pub(crate) fn exchange_clocks(&mut self) {
         let now = Instant::from_nanos(self.now);
         let wall_times: Vec<(NodeId, WallTime)> =
@@ -368,9 +368,9 @@ impl SimCluster {
             for (id, reported) in others {
                 skew.record_sample(*id, membership::ClockReading::immediate(*reported, now, own_time));
             }
-            let bounds = skew.bounds();
+            let samples = Arc::new(skew);
             let shards = node.shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut());
-            shards.for_each(|shard| shard.set_clock_bounds(bounds));
+            shards.for_each(|shard| shard.set_clock_samples(samples.clone()));
         }
     }
 

@@ -618,6 +618,13 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_registers(options, &[Fault::ClockJump]);
             (options.load.registers.expiring, options.nemesis.clock_skew_ms_max) = (1_000_000, 1_000);
         }
+        // Every attempt of a write is lost or delayed, and its client gives up.
+        InjectedBug::ForwardWithoutDeadline => {
+            with_registers(options, &[]);
+            with_abandoned_writes(options, 30);
+            options.network.straggle = 300_000;
+            options.load.registers.reads = 0;
+        }
         InjectedBug::StartTtlByOwnClock | InjectedBug::EndTtlByOwnClock => {
             with_registers(options, &[Fault::ClockJump]);
             options.load.registers.expiring = 1_000_000;

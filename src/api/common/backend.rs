@@ -15,7 +15,7 @@ use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Address, Instant, NodeId, WallTime};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Body, Failure, FailureCode, Kind, Reply, RequestBody, Step};
+use quorate_protocol::wire::{Body, Failure, FailureCode, Kind, Reply, RequestBody, Step, UpdateRequest};
 use tokio::sync::oneshot::{self, error::RecvError};
 
 use crate::audit::AuditEvent;
@@ -155,6 +155,20 @@ impl<'a> ShardRequest<'a> {
     /// Creates a request of a kind that shards take only in its encoded form.
     pub fn encoded(client: &'a ClientIdentity, kind: Kind, body: &impl Body, target: usize, timeout: Duration) -> Self {
         Self { target, ..Self::new(client, kind, RequestBody::Encoded(body.to_body()), timeout) }
+    }
+
+    /// Returns the time that the request may take from `now`.
+    ///
+    /// # Errors
+    /// Fails if it is a write whose deadline has passed.
+    pub fn time_budget(&self, now: Instant) -> Result<Duration, Failure> {
+        let RequestBody::Update(UpdateRequest { deadline: Some(deadline), .. }) = &self.body else {
+            return Ok(self.timeout);
+        };
+        if now < *deadline {
+            return Ok(self.timeout.min(deadline.since(now)));
+        }
+        Err(Failure::new(FailureCode::NotApplied, "the write could not be applied before its deadline; retry"))
     }
 }
 

@@ -312,7 +312,11 @@ impl ShardClient {
             {
                 attempts.record_failure(failure.code);
             }
-            match self.retries.delay(&failure, retries, deadline.saturating_duration_since(Instant::now())) {
+            let time_left = match request.time_budget(self.backend.instant()) {
+                Ok(_) => deadline.saturating_duration_since(Instant::now()),
+                Err(_) => Duration::ZERO,
+            };
+            match self.retries.delay(&failure, retries, time_left) {
                 Some(delay) if self.retries.should_retry(kind, failure.code, attempts.as_deref()) => {
                     let start = self.backend.instant();
                     tokio::time::sleep(delay).await;

@@ -85,7 +85,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::{LinkEvent, LinkStats};
-use quorate_protocol::membership::ClockBounds;
+use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::merkle::{MerkleTree, Usage};
 use quorate_protocol::purge::{PurgeState, ShardProgress};
 use quorate_protocol::replica::{
@@ -421,9 +421,10 @@ impl Shard {
         self.local.disk_level()
     }
 
-    /// Sets the bounds within which this node's wall clock agrees with the clocks of most members.
-    pub fn set_clock_bounds(&mut self, bounds: ClockBounds) {
-        self.env.clock_bounds = bounds;
+    /// Sets this node's samples of the other members' wall clocks.
+    pub fn set_clock_samples(&mut self, samples: Arc<ClockSkew>) {
+        self.env.clock_bounds = samples.bounds();
+        self.env.clock_samples = samples;
     }
 
     /// Starts the timeline of a client's request, which now waits for [`Shard::handle_request`]. The ID of `source`

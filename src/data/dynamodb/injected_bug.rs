@@ -40,6 +40,10 @@ pub enum InjectedBug {
     NoPageReread,
     /// A backfill begins while nodes still write under the old definition.
     NoWaitForLeases,
+    /// A backfill begins, or a stream is enabled, while writes under the old definition are still on their way.
+    NoWaitForWrites,
+    /// A write can be proposed however long ago its request began.
+    WriteWithoutDeadline,
     /// A write that outlasts its lease is acknowledged without a check of the definition.
     NoCheckAfterWrite,
     /// A write that changes nothing is acknowledged although its item lacks an index entry.

@@ -178,7 +178,9 @@ impl NodeShared {
 
     /// Passes an admitted request to a local shard, as if it had arrived over QUIC.
     fn enqueue(&self, request: &ShardRequest<'_>, permit: AdmissionPermit) -> Result<PendingReply, Failure> {
-        let ShardRequest { kind, ref body, target, attempt, timeout, .. } = *request;
+        let ShardRequest { kind, ref body, target, attempt, .. } = *request;
+        let arrived = self.instant();
+        let timeout = request.time_budget(arrived)?;
         let layout = &self.require_view()?.layout;
         let quota = self.quotas.admit_write(body)?;
         let target = body.address().map_or(target, |address| ScanOrder::of(layout).partition(address).as_index());
@@ -188,7 +190,7 @@ impl NodeShared {
         let frame = Frame { header: attempt.mark(header).without_tombstones(), body: body.clone() };
         let (sender, receiver) = oneshot::channel();
         let reply_to = ReplyTo::FrontEnd(sender, permit);
-        let input = ShardInput::Request { reply_to, frame, arrived: self.instant(), origin: Origin::FrontEnd };
+        let input = ShardInput::Request { reply_to, frame, arrived, origin: Origin::FrontEnd };
         if let QuotaAdmission::AfterRead(meter) = quota {
             self.quotas.held_deletes.push(meter, inbox.clone(), input);
             return Ok(PendingReply::new(request, receiver, None));

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_protocol::membership::ClockReading;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Instant, NodeId, WallTime};
+use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind};
 
 use super::gossip::send_request;
@@ -26,6 +27,15 @@ pub(crate) fn send_ping(shared: &NodeShared, node: NodeId) {
     }
 }
 
+/// Reads the clock of a member that has refused a write as late. That clock may have jumped, or this node was paused.
+pub(crate) fn handle_late_write(shared: &NodeShared, peer: PeerIndex) {
+    if let Some(node) = shared.view().and_then(|view| view.node_of(peer))
+        && shared.peer_clocks.expire(node)
+    {
+        send_ping(shared, node);
+    }
+}
+
 /// Records the wall-clock time in a member's reply to a ping.
 pub(crate) fn handle_pong(shared: &NodeShared, node: NodeId, frame: &Frame) {
     let Ok(reported) = <[u8; 8]>::try_from(frame.body.as_ref()) else { return };
@@ -40,8 +50,8 @@ pub(crate) fn handle_pong(shared: &NodeShared, node: NodeId, frame: &Frame) {
         received_at: now.instant,
         own_time: now.wall_time,
     };
-    let bounds = shared.peer_clocks.record(node, reading);
-    shared.notify_shards(|| ShardInput::ClockBounds(bounds));
+    let samples = shared.peer_clocks.record(node, reading);
+    shared.notify_shards(|| ShardInput::ClockSamples(samples.clone()));
 }
 
 fn is_former_member(shared: &NodeShared, node: NodeId) -> bool {
@@ -55,8 +65,8 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        if let Some(bounds) = shared.peer_clocks.retain(|node| !is_former_member(&shared, node)) {
-            shared.notify_shards(|| ShardInput::ClockBounds(bounds));
+        if let Some(samples) = shared.peer_clocks.retain(|node| !is_former_member(&shared, node)) {
+            shared.notify_shards(|| ShardInput::ClockSamples(samples.clone()));
         }
         let now = shared.clock.now();
         for (node, link) in shared.links().iter() {

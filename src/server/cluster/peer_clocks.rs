@@ -1,6 +1,6 @@
 //! The wall-clock readings that members reported. The `clock_skew` module polls them.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use quorate_protocol::membership::{ClockBounds, ClockReading, ClockSkew};
@@ -55,17 +55,22 @@ impl PeerClocks {
         self.lock().skew.needs_sample(node, now.instant, now.wall_time)
     }
 
-    /// Records a member's reply to a ping, and returns the updated summary of all clocks.
-    pub(crate) fn record(&self, node: NodeId, reading: ClockReading) -> ClockBounds {
-        let mut state = self.lock();
-        state.skew.record_sample(node, reading);
-        state.summarize()
+    /// Makes the clock of a member due to be read again. Returns `false` if that was done before.
+    pub(crate) fn expire(&self, node: NodeId) -> bool {
+        self.lock().skew.expire(node)
     }
 
-    /// Drops the clock readings of former members. Returns the updated summary of all clocks, if there were any.
-    pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) -> Option<ClockBounds> {
+    /// Records a member's reply to a ping, and returns all samples.
+    pub(crate) fn record(&self, node: NodeId, reading: ClockReading) -> Arc<ClockSkew> {
         let mut state = self.lock();
-        state.skew.retain(is_member).then(|| state.summarize())
+        state.skew.record_sample(node, reading);
+        state.publish()
+    }
+
+    /// Drops the clock readings of former members. If there were any, returns the remaining samples.
+    pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) -> Option<Arc<ClockSkew>> {
+        let mut state = self.lock();
+        state.skew.retain(is_member).then(|| state.publish())
     }
 
     fn bounds(&self) -> ClockBounds {
@@ -86,9 +91,10 @@ struct PeerClockState {
 }
 
 impl PeerClockState {
-    fn summarize(&mut self) -> ClockBounds {
+    /// Updates the summary after a change, and returns a copy of the samples for the shards.
+    fn publish(&mut self) -> Arc<ClockSkew> {
         self.bounds = self.skew.bounds();
-        self.bounds
+        Arc::new(self.skew.clone())
     }
 }
 

@@ -424,7 +424,7 @@ impl<'db> ShardDriver<'db> {
             ShardInput::AcceptLoss => self.shard.accept_majority_loss(),
             ShardInput::CloseFeed => self.shard.close_feed(now, &mut self.storage),
             ShardInput::PurgeState(state) => self.shard.set_purge_state(now, state, &mut self.storage),
-            ShardInput::ClockBounds(bounds) => self.shard.set_clock_bounds(bounds),
+            ShardInput::ClockSamples(samples) => self.shard.set_clock_samples(samples),
             ShardInput::View(view) => {
                 self.links.update_view(&view);
                 self.shard.set_view(now, view, &mut self.storage);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_frontend::ShardReply;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::LinkEvent;
-use quorate_protocol::membership::ClockBounds;
+use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
@@ -102,8 +102,8 @@ pub(crate) enum ShardInput {
     CloseFeed,
     /// The node's purge state, or `None` if the shard must take no part in replication.
     PurgeState(Option<PurgeState>),
-    /// The range in which this node's wall clock agrees with most members' clocks.
-    ClockBounds(ClockBounds),
+    /// This node's samples of the other members' wall clocks.
+    ClockSamples(Arc<ClockSkew>),
     /// A new view of the cluster's members, layout and settings.
     View(Arc<View>),
     /// A request for a current status report.
@@ -292,7 +292,7 @@ fn input_bytes(input: &ShardInput) -> usize {
         | ShardInput::PurgeState(_)
         | ShardInput::DiskLevel(..)
         | ShardInput::ChunkDiskLevel(..)
-        | ShardInput::ClockBounds(_)
+        | ShardInput::ClockSamples(_)
         | ShardInput::View(_)
         | ShardInput::Report(_)
         | ShardInput::PeerConnected(_)

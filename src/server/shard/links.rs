@@ -231,6 +231,9 @@ impl LinkOwner for ShardLink {
     }
 
     fn on_frame(&self, frame: Frame) {
+        if frame.header.reports_late_arrival() {
+            crate::cluster::clock_skew::handle_late_write(&self.cx.shared, self.peer);
+        }
         self.cx.inbox.push(ShardInput::Reply { peer: self.peer, frame });
     }
 

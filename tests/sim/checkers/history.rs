@@ -16,8 +16,8 @@ const UNKNOWN_WRITE: WriteId = WriteId::new(0);
 
 /// The earliest and latest wall-clock time among all simulated nodes, used to check TTL expiry under clock skew.
 ///
-/// A client computes an expiry time from the true time, but a node returns the value until the median clock reaches that
-/// time. Reads must return the value while no clock has reached the expiry, and must not once all clocks have. In
+/// A client computes an expiry time from the true time, but a node returns the value until its median clock reaches
+/// it. Reads must return the value while no clock has reached the expiry, and must not once all clocks have. In
 /// between, either result is valid. No node may turn the value into a tombstone while it is live by any clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ClockRange {

@@ -19,6 +19,11 @@ use super::deletes::is_fenced;
 use super::register_reads::{self, ReadOracle};
 use super::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
+use crate::event::MS;
+use crate::options::Fault;
+
+/// The time by which a write may be proposed after its deadline. The data models allow for this much.
+const DEADLINE_ERROR_NS: u64 = 1_100 * MS;
 
 /// Returns whether the run has so far stayed within the faults that linearizable items tolerate. The nemesis itself
 /// ensures that only a minority loses data, and that no register record vanishes without an error.
@@ -34,6 +39,8 @@ pub(crate) struct ProposalOracle {
     undecided: BTreeSet<usize>,
     /// The latest deadline of the attempts of a write that have reached a node.
     attempt_deadlines: BTreeMap<(WriteId, u16), u64>,
+    /// The latest deadline of the attempts of a write that have come directly from its client.
+    client_deadlines: BTreeMap<WriteId, u64>,
     /// The last time at which a node proposed a write before the deadline of an attempt that it had received.
     proposed_at: BTreeMap<WriteId, u64>,
     pub(crate) reads: ReadOracle,
@@ -48,6 +55,10 @@ impl ProposalOracle {
         {
             let latest = self.attempt_deadlines.entry((update.write_id, node_idx)).or_default();
             *latest = deadline.max(*latest);
+            if !frame.header.forwarded() {
+                let latest = self.client_deadlines.entry(update.write_id).or_default();
+                *latest = deadline.max(*latest);
+            }
         }
     }
 
@@ -209,12 +220,34 @@ pub(crate) fn check_commit(sim: &mut SimCluster, node_idx: u16, at: usize, write
         sim.proposals.undecided.insert(at);
         sim.proposals.record_attempts(sim.now, node_idx, at, &after);
         register_reads::check_proposal(sim, node_idx, at, &after);
+        check_deadlines(sim, node_idx, at, &after);
         check(sim, at, |proposals| proposals.observe(&after));
     }
     if is_within_tolerance(sim)
         && let Err(message) = check_purge(sim, node_idx, at, &before, &after)
     {
         report(sim, Checker::Deletes, at, &format!("n{node} {message}"));
+    }
+}
+
+/// Checks I51 (late writes are not proposed) for the writes that `record` is the first to apply.
+fn check_deadlines(sim: &mut SimCluster, node_idx: u16, at: usize, record: &Siblings) {
+    // The hold of a snapshot delays the commit of a proposal.
+    let has_holds = sim.options.load.backups.clients > 0;
+    if sim.phase != RunPhase::Load || sim.options.has_upgrade() || has_holds || !is_within_tolerance(sim) {
+        return;
+    }
+    // A clock that jumps back while a frame is delayed is a second fault.
+    let nemesis = &sim.options.nemesis;
+    let jump_ms = if nemesis.kinds.contains(&Fault::ClockJump) { nemesis.clock_skew_ms_max } else { 0 };
+    let is_new = |write_id| sim.proposals.items.get(&at).is_none_or(|item| !item.proposed.contains(&write_id));
+    let is_late = |write_id| {
+        let deadline = sim.proposals.client_deadlines.get(&write_id);
+        deadline.is_some_and(|deadline| sim.now > deadline + DEADLINE_ERROR_NS + jump_ms * MS)
+    };
+    let applied = receipts(record).entries().iter().filter(|receipt| receipt.outcome.is_applied());
+    if let Some(write_id) = applied.map(|receipt| receipt.write_id).find(|id| is_new(*id) && is_late(*id)) {
+        report(sim, Checker::Consensus, at, &format!("n{} proposes write {write_id} after its deadline", node_idx + 1));
     }
 }
 

@@ -107,6 +107,8 @@ pub(crate) struct VersionHistory {
     pub(crate) calls: Vec<Call>,
     /// Whether the bucket has the rules of [`TagClass`], and one that removes markers without older versions.
     pub(crate) has_rules: bool,
+    /// The time at which versioning was enabled, if that has waited for the earlier writes.
+    pub(crate) enabled_at: Option<u64>,
 }
 
 /// A version in the list that the calls are compared with.
@@ -300,6 +302,17 @@ impl VersionHistory {
         });
     }
 
+    /// Returns whether a read has found `entry` after versioning was enabled. No unversioned write may replace it then:
+    /// I51 (late writes are not proposed).
+    fn is_kept(&self, entry: &ListEntry) -> bool {
+        let Some(enabled_at) = self.enabled_at else { return false };
+        let etag = |content: Option<Content>| content.map(|content| content.etag);
+        self.calls.iter().filter(|call| call.began >= enabled_at).any(|call| match call.action {
+            Action::Read(_, Some(seen)) => entry.id == Some(seen.id) && etag(entry.content) == etag(seen.content),
+            _ => false,
+        })
+    }
+
     /// Returns the states in which the call with this index can leave the object.
     fn apply(&self, known: &[KnownId], prefix: &Prefix, index: usize) -> Vec<Prefix> {
         let call = &self.calls[index];
@@ -311,7 +324,8 @@ impl VersionHistory {
                 after.extend(state.then(&call.action));
                 continue;
             };
-            if call.may_be_unversioned && id.is_none_or(|id| id == VersionId::NULL) {
+            let may_replace = call.may_be_unversioned && !state.list.iter().any(|entry| self.is_kept(entry));
+            if may_replace && id.is_none_or(|id| id == VersionId::NULL) {
                 after.extend(state.replace_null(content));
             }
             after.extend(state.add(known, content, id));

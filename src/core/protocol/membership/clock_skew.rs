@@ -56,6 +56,8 @@ pub struct ClockSkew {
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     origin: i64,
+    /// The latest origin that the round trip allows.
+    latest_origin: i64,
     /// This node's own origin when it took the sample.
     own_origin: i64,
     renew_at: Instant,
@@ -95,7 +97,7 @@ impl ClockSkew {
         let latest_origin = clock_origin(sent_at, reported);
         let origin = own_origin.max(clock_origin(received_at, reported)).min(latest_origin);
         let renew_at = if is_precise { sent_at.after(SAMPLE_AGE_MAX) } else { received_at };
-        self.samples.insert(member, Sample { origin, own_origin, renew_at });
+        self.samples.insert(member, Sample { origin, latest_origin, own_origin, renew_at });
     }
 
     /// Returns whether the sample of `member` is missing, old or imprecise, or precedes a jump of this node's clock.
@@ -104,6 +106,20 @@ impl ClockSkew {
         let Some(sample) = self.samples.get(&member) else { return true };
         let jump = clock_origin(instant, wall_time).saturating_sub(sample.own_origin);
         sample.renew_at <= instant || jump.saturating_abs() > DRIFT_MS_MAX
+    }
+
+    /// Makes the sample of `member` due for renewal. Returns `false` if it has none, or if that was done before.
+    pub fn expire(&mut self, member: NodeId) -> bool {
+        let Some(sample) = self.samples.get_mut(&member) else { return false };
+        std::mem::take(&mut sample.renew_at) != Instant::default()
+    }
+
+    /// Converts a time of this node's monotonic clock to the wall clock of `member`, if that has been sampled. The
+    /// result is not early, and is late by at most the sample's round trip and 100 ms.
+    #[must_use]
+    pub fn member_time(&self, member: NodeId, instant: Instant) -> Option<WallTime> {
+        let origin = self.samples.get(&member)?.latest_origin.saturating_add(DRIFT_MS_MAX);
+        Some(WallTime::from_millis((instant.as_nanos() / 1_000_000).saturating_add_signed(origin)))
     }
 
     /// Drops the samples of nodes that are no longer members, and returns whether there were any.
@@ -291,6 +307,21 @@ mod tests {
             (1..=2).for_each(|id| skew.record_sample(NodeId::new(id), reading));
             assert_eq!(skew.bounds().ttl_clock(at(18), own_time), TtlClock::at(own_time));
             assert!(skew.needs_sample(NodeId::new(1), at(18), own_time));
+        }
+    }
+
+    #[test]
+    fn converted_time_is_never_early_and_at_most_a_round_trip_late() {
+        let member = NodeId::new(1);
+        for outbound_ms in [0, 1_000] {
+            let mut skew = ClockSkew::default();
+            let reported = wall_clock(DAY + outbound_ms);
+            let own_time = wall_clock(1_000);
+            skew.record_sample(member, ClockReading { reported, sent_at: at(10), received_at: at(11), own_time });
+            let converted = skew.member_time(member, at(15)).unwrap();
+            assert!((wall_clock(DAY + 5_000)..=wall_clock(DAY + 6_100)).contains(&converted), "{outbound_ms}");
+            assert_eq!([(); 2].map(|()| skew.expire(member)), [true, false]);
+            assert!(skew.needs_sample(member, at(11), own_time));
         }
     }
 

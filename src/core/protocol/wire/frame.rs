@@ -82,6 +82,10 @@ flags! {
 
     /// Returns whether this is a `Pong` of a shard whose large requests wait for its links.
     FLAG_BACKLOG = 2048: reports_backlog, with_backlog;
+
+    /// Returns whether this is the `Error` for an `Update` that arrived after its
+    /// [`receiver_deadline`](super::UpdateRequest::receiver_deadline). Its sender may have an outdated clock sample.
+    FLAG_LATE = 4096: reports_late_arrival, with_late_arrival;
 }
 /// The flags that a client must not set.
 const FLAGS_NODES_ONLY: u16 = FLAG_FORWARDED

@@ -4,6 +4,7 @@
 //!   Update       address | write id u128 | checksum u64 | condition | change | optional revision floor u64
 //!     condition  0 none, 1 absent, 2 present, or 3 | revision u64
 //!                4 | revision u64 | guessed checksum u64
+//!                With 0x80 added to the tag, the receiver's deadline u64 directly follows it (format level 5).
 //!     change     0 put | expiry u64 | preserved time u64 (0 for none) | len u32 | value
 //!                1 delete
 //!                2 add | expiry u64 | delta i64 | min i64 | max i64
@@ -25,13 +26,14 @@ use super::body::put_bytes_u32;
 use super::codec::Reader;
 use super::{Body, GetReply, Sink, StoredCopies, StoredCopy, WireError};
 use crate::register::{Change, Condition, Outcome, ReceiptKey, Revision};
-use crate::types::{Address, Expiry, Hlc, NodeId, WriteId};
+use crate::types::{Address, Expiry, Hlc, Instant, NodeId, WallTime, WriteId};
 use crate::version::{Dot, checksum};
 
 /// The longest time for which an owner holds a [`WaitRequest`].
 pub const ITEM_WAIT_MAX: Duration = Duration::from_millis(250);
 
 const TAG_GUESSED_REVISION: u8 = 4;
+const TAG_BIT_DEADLINE: u8 = 0x80;
 const TAG_FREEING_PUT: u8 = 4;
 const TAG_RENUMBER: u8 = 0;
 const FLAG_REPLAYED: u8 = 1;
@@ -69,6 +71,12 @@ pub struct UpdateRequest {
     pub receipt_key: ReceiptKey,
     /// The purpose of a put. That of any other change is not sent.
     pub purpose: WritePurpose,
+    /// The time on the sender's monotonic clock after which no attempt may be proposed. It is not sent: the sender's
+    /// store limits the time budget of each attempt by it.
+    pub deadline: Option<Instant>,
+    /// The end of the time budget on the receiver's wall clock. A forwarding node sets it, so that the time on the
+    /// network counts: I51 (late writes are not proposed).
+    pub receiver_deadline: Option<WallTime>,
 }
 
 /// The reply to an [`UpdateRequest`].
@@ -157,6 +165,8 @@ impl UpdateRequest {
             revision_floor: None,
             receipt_key: ReceiptKey::WriteId,
             purpose: WritePurpose::Store,
+            deadline: None,
+            receiver_deadline: None,
         };
         Self { checksum: request.expected_checksum(), ..request }
     }
@@ -169,6 +179,7 @@ impl UpdateRequest {
 
     /// Resets the fields that have no meaning, and thus no encoding, with this change and condition.
     pub(super) const fn clear_unsent_fields(&mut self) {
+        self.deadline = None;
         if !matches!(self.change, Change::Put { .. }) {
             self.purpose = WritePurpose::Store;
         }
@@ -197,11 +208,20 @@ impl UpdateRequest {
         let mut reader = Reader::new(body);
         let mut purpose = WritePurpose::Store;
         let mut guessed_checksum = None;
+        let address = reader.address()?;
+        let write_id = WriteId::new(reader.u128("write ID")?);
+        let checksum = reader.u64("checksum")?;
+        let tag = reader.u8("condition")?;
         let request = Self {
-            address: reader.address()?,
-            write_id: WriteId::new(reader.u128("write ID")?),
-            checksum: reader.u64("checksum")?,
-            condition: match reader.u8("condition")? {
+            address,
+            write_id,
+            checksum,
+            deadline: None,
+            receiver_deadline: match tag & TAG_BIT_DEADLINE {
+                0 => None,
+                _ => Some(WallTime::from_millis(reader.u64("deadline")?)),
+            },
+            condition: match tag & !TAG_BIT_DEADLINE {
                 0 => Condition::None,
                 1 => Condition::Absent,
                 2 => Condition::Present,
@@ -266,7 +286,13 @@ impl Body for UpdateRequest {
         out.put_u64(self.checksum);
         let (tag, revision) = condition_parts(self.condition);
         let guessed_checksum = revision.and(self.guessed_checksum);
-        out.put_u8(if guessed_checksum.is_some() { TAG_GUESSED_REVISION } else { tag });
+        let tag = if guessed_checksum.is_some() { TAG_GUESSED_REVISION } else { tag };
+        if let Some(deadline) = self.receiver_deadline {
+            out.put_u8(tag | TAG_BIT_DEADLINE);
+            out.put_u64(deadline.as_millis());
+        } else {
+            out.put_u8(tag);
+        }
         for operand in revision.map(Revision::as_u64).into_iter().chain(guessed_checksum) {
             out.put_u64(operand);
         }
@@ -364,5 +390,24 @@ impl UpdateReply {
             false => Some(GetReply::decode(reader.rest())?),
         };
         Ok(Self::Decided(Decision { outcome, revision, write_id, dot, replayed, contended, voters, current }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_has_its_golden_bytes_with_and_without_a_deadline() {
+        let address = Address::new("t.cas".into(), "k".into(), Bytes::new()).unwrap();
+        let plain = UpdateRequest::new(address, WriteId::new(1), Condition::Revision(Revision::new(9)), Change::Delete);
+        let forwarded = UpdateRequest { receiver_deadline: Some(WallTime::from_millis(0x0102)), ..plain.clone() };
+        let checksum = plain.checksum.to_be_bytes();
+        for (request, tag) in [(&plain, &[3][..]), (&forwarded, &[0x83, 0, 0, 0, 0, 0, 0, 1, 2])] {
+            let body = request.to_body();
+            assert!(body.ends_with(&[&checksum, tag, &[0, 0, 0, 0, 0, 0, 0, 9, 1]].concat()), "{body:?}");
+            assert_eq!(UpdateRequest::decode(body).as_ref(), Ok(request));
+        }
+        assert_eq!(forwarded.fingerprint(), plain.fingerprint());
     }
 }

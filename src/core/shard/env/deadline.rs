@@ -15,17 +15,26 @@
 //! backlog of late merges could acknowledge nothing in time. Anti-entropy copies the rejected items later, throttled in
 //! favor of client requests.
 //!
+//! # Forwarded writes to linearizable items
+//!
+//! The data models wait out the deadlines of these writes when a table or a bucket changes, so the time on the network
+//! must count too: I51 (late writes are not proposed). The forwarding node adds its deadline, converted to the
+//! receiver's wall clock with its latest sample of that clock. The receiver shortens the budget accordingly.
+//!
 //! # Limitations
 //!
-//! Time that a frame spends in QUIC's buffers while this node's readers are stalled is not counted.
+//! For any other request, the time on the network and in QUIC's buffers is not counted.
 
 use core::time::Duration;
 
-use quorate_protocol::types::Instant;
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
-use quorate_protocol::wire::{Header, Kind};
+use quorate_protocol::types::{Instant, WallTime};
+use quorate_protocol::view::PeerIndex;
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, Kind, Request, RequestBody, encode_control};
 
 use super::output::{Now, Source};
+use super::{InjectedBug, ShardEnv};
 
 /// Time budget of a request that does not specify one, in milliseconds.
 pub(crate) const BUDGET_MS_DEFAULT: u32 = 2_000;
@@ -66,4 +75,37 @@ pub(super) fn budget_of(header: &Header) -> std::time::Duration {
 #[must_use]
 pub fn deadline_of(source: Source, header: &Header) -> Instant {
     source.arrived.after(budget_of(header))
+}
+
+impl ShardEnv {
+    /// Returns the `receiver_deadline` of a write that is forwarded to `peer`, if there can be one.
+    pub(crate) fn receiver_deadline(&self, peer: PeerIndex, deadline: Instant) -> Option<WallTime> {
+        if self.has_bug(InjectedBug::ForwardWithoutDeadline) {
+            return None;
+        }
+        if !self.view.formats.enables(GatedFix::ForwardedDeadline) {
+            return None;
+        }
+        self.clock_samples.member_time(self.view.node_of(peer)?, deadline)
+    }
+
+    /// Moves the `receiver_deadline` of a request into its time budget. Refuses the request and returns `None` if that
+    /// time has passed.
+    pub(crate) fn apply_receiver_deadline(&mut self, now: Now, source: Source, mut frame: Request) -> Option<Request> {
+        let RequestBody::Update(update) = &mut frame.body else { return Some(frame) };
+        let Some(deadline) = update.receiver_deadline.take() else { return Some(frame) };
+        if now.wall_time < deadline {
+            let remaining = Duration::from_millis(deadline.as_millis() - now.wall_time.as_millis());
+            let budget = budget_of(&frame.header).min(now.instant.since(source.arrived).saturating_add(remaining));
+            frame.header.budget_ms = u32::try_from(budget.as_millis()).unwrap_or(BUDGET_MS_MAX);
+            return Some(frame);
+        }
+        *self.counters.expired.entry(kind_label(Kind::Update)).or_default() += 1;
+        let message = "the write reached its coordinator after its deadline; this attempt was not applied; retry";
+        let failure = Failure::new(FailureCode::NotApplied, message);
+        self.counters.record_failure(failure.code);
+        let header = self.response_header(Kind::Error, frame.header.correlation).with_late_arrival();
+        self.reply(source, Frame::new(header, encode_control(&failure)).to_bytes());
+        None
+    }
 }

@@ -264,6 +264,8 @@ pub enum InjectedBug {
     AlwaysAskProposer,
     /// Violates I24 (reads settle writes): a proposer that resumes after a pause proposes a write that has timed out.
     ProposeAfterDeadline,
+    /// Violates I51 (late writes are not proposed): the time budget of a forwarded write starts when it arrives.
+    ForwardWithoutDeadline,
     /// Violates I33 (the feed skips nothing): an owner does not log a write that it acknowledges but already has.
     OnlyChangesLogged,
     /// Violates I35 (rows keep their files): a replica unlinks a file before the batch that dropped it is fsynced.

@@ -43,7 +43,7 @@ use std::sync::Arc;
 
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::{Distance, PING_CORRELATION, PeerRank, WaitingRequest};
-use quorate_protocol::membership::ClockBounds;
+use quorate_protocol::membership::{ClockBounds, ClockSkew};
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::ring::{KeyHash, LayoutId, ReplicaConfig, ReplicaRole, partition_of};
 use quorate_protocol::types::{
@@ -160,6 +160,8 @@ pub(crate) struct ShardEnv {
     pub(crate) admitted: bool,
     /// The range in which this node's wall clock agrees with those of most members.
     pub(crate) clock_bounds: ClockBounds,
+    /// The samples that `clock_bounds` summarizes.
+    pub(crate) clock_samples: Arc<ClockSkew>,
 }
 
 impl ShardEnv {
@@ -198,6 +200,7 @@ impl ShardEnv {
             recent_cuts: VecDeque::new(),
             admitted: false,
             clock_bounds: ClockBounds::NONE,
+            clock_samples: Arc::default(),
         }
     }
 

@@ -96,6 +96,8 @@ impl RegisterCoordinator {
         source: Source,
         frame: Request,
     ) -> Result<(), Failure> {
+        let now = cx.now();
+        let Some(frame) = cx.env_mut().apply_receiver_deadline(now, source, frame) else { return Ok(()) };
         let address = frame.body.address().expect("the request is decoded").clone();
         let update = if let RequestBody::Update(update) = &frame.body { Some(update) } else { None };
         validate_linearizable(&address)?;
@@ -107,10 +109,9 @@ impl RegisterCoordinator {
         };
         // Votes and forwarded requests for a single item would otherwise measure only one of its owners.
         if cx.env().peers.latency.lacks_comparison() {
-            let now = cx.now().instant;
             let env = cx.env_mut();
             let owners = *env.owners(partition);
-            owners.peers().for_each(|peer| env.ping(peer, partition, now));
+            owners.peers().for_each(|peer| env.ping(peer, partition, now.instant));
         }
         let key = hash.map(|hash| (ItemKey::new(&address, hash), choose_role(cx, partition, hash, &frame.header)));
         let (key, role) = match key {

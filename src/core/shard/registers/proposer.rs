@@ -658,7 +658,7 @@ fn cannot_coordinate(reason: impl std::fmt::Display) -> Failure {
 /// Deletes the value if it has expired. That is permanent, so it needs a clock that other members have confirmed.
 ///
 /// Without one, fails unless the value is known to be live, so that another owner serves the request. That includes a
-/// value that the batch has just written, whose TTL would have started by a doubtful clock.
+/// value that the batch has just written, whose TTL would have started by an unconfirmed clock.
 fn expire(cx: &ShardContext<'_>, state: &mut RegisterState, clock: &RegisterClock) -> Result<(), Failure> {
     if state.expires_at() == Expiry::NEVER {
         return Ok(());

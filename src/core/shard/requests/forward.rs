@@ -34,7 +34,7 @@ use quorate_protocol::types::{Consistency, PartitionId, Strictness, TableClass};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, PutRequest, ReplicaConfigReply, Request,
-    RequestBody, Step, decode_control, encode_control,
+    RequestBody, Step, UpdateRequest, decode_control, encode_control,
 };
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
@@ -250,7 +250,13 @@ impl Forwarder {
             forward.repeated = header.is_repeat();
             forward.record_attempt();
             forward.unanswered.push(peer);
-            let bytes = Frame::encode(header, &forward.body);
+            let bytes = match &forward.body {
+                RequestBody::Update(update) => {
+                    let receiver_deadline = cx.env().receiver_deadline(peer, forward.deadline);
+                    Frame::encode(header, &UpdateRequest { receiver_deadline, ..update.clone() })
+                }
+                body => Frame::encode(header, body),
+            };
             let partition = forward.partition;
             cx.env_mut().timelines.begin(forward.source, (Step::Coordinator, Some(peer)), now.instant);
             // Split the remaining time evenly among this owner, the remaining candidates and fallback coordination.

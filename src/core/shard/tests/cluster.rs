@@ -241,7 +241,7 @@ impl TestCluster {
             let reported = WallTime::from_millis(wall_time.as_millis().saturating_add_signed(*lead));
             clock_skew.record_sample(node, ClockReading::immediate(reported, instant, wall_time));
         }
-        self.shard_mut(at).set_clock_bounds(clock_skew.bounds());
+        self.shard_mut(at).set_clock_samples(clock_skew.into());
     }
 
     /// Executes the outputs of a node's purge tracker.

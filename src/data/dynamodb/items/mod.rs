@@ -35,6 +35,7 @@ pub(crate) use settle::{Purpose, StoredItem};
 pub(crate) use single::{DeleteItem, PutItem, UpdateItem};
 pub(crate) use waits::ItemWaits;
 pub use write::REQUEST_TIMEOUT;
+pub(crate) use write::WRITE_WAIT;
 pub(crate) use write::deadlines;
 
 use crate::Error;

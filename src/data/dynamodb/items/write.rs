@@ -47,6 +47,11 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The purge of a deleted table begins later than this, so no write mistakes a purged item for an absent one.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(7);
 
+/// The time after a change of a table by which no write under an older definition can be proposed any longer: I51 (late
+/// writes are not proposed). A request begins before its lease ends. Beyond [`REQUEST_TIMEOUT`], this covers that
+/// lease, the error of a forwarded deadline, and clocks at different rates.
+pub(crate) const WRITE_WAIT: Duration = Duration::from_secs(12);
+
 /// Returns the deadlines of the writes of a request that starts now. Call it before the request gets its lease, so that
 /// the deadlines precede any purge of the table.
 pub(crate) fn deadlines(now: Instant) -> UpdateDeadlines {
@@ -203,7 +208,7 @@ struct QueuedWrite<S> {
     invocation: Option<Invocation>,
     /// Whether the write stores a receipt for its invocation.
     leaves_receipt: bool,
-    /// The time by which the request must be answered.
+    /// The time by which the request must be answered, and after which its write is not proposed.
     deadline: Instant,
 }
 
@@ -428,7 +433,12 @@ async fn store_item<S: Store>(
     };
     let write = table.change_to(envelope).await;
     let intent = if attempt.is_some() { write.value().cloned() } else { None };
-    let Some(revision) = batch.write(condition, write).await? else { return Ok(None) };
+    // Every request of the batch began before step 1 checked the lease.
+    let mut deadline = Some(batch.oldest().deadline);
+    if table.has_bug(InjectedBug::WriteWithoutDeadline) {
+        deadline = None;
+    }
+    let Some(revision) = batch.write(condition, write, deadline).await? else { return Ok(None) };
     for (queued, output) in batch.outputs_mut() {
         if queued.attempt.is_some()
             && let Ok(written) = output

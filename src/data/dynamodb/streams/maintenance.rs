@@ -226,13 +226,10 @@ async fn seal_log<S: Store>(store: &S, log: &Log) -> Result<u64, Error> {
     Err(too_busy())
 }
 
-/// Makes the open stream of `table` enabled. The caller has waited for the leases since it read or wrote `table`.
-pub(crate) async fn finish_enabling<S: Store>(store: &S, table: &TableDefinition) -> Result<(), Error> {
-    let Some(stream) = table.open_stream().filter(|stream| stream.status == StreamStatus::Enabling) else {
-        return Ok(());
-    };
-    catalog::update(store, &table.name, &mut |entry: &mut CatalogEntry| {
-        if let Some(open) = entry.streams_mut().find(|candidate| candidate.id == stream.id && candidate.is_open()) {
+/// Makes the stream `id` enabled, unless it has been closed. The caller has waited for the writes that do not know it.
+pub(crate) async fn finish_enabling<S: Store>(store: &S, name: &TableName, id: &TableId) -> Result<(), Error> {
+    catalog::update(&store.with_purpose(WritePurpose::FreeSpace), name, &mut |entry: &mut CatalogEntry| {
+        if let Some(open) = entry.streams_mut().find(|candidate| candidate.id == *id && candidate.is_open()) {
             open.status = StreamStatus::Enabled;
         }
         Ok(())
@@ -262,11 +259,7 @@ pub(crate) async fn maintain<S: Store>(
     .await?;
     let pause = (retention / MARKS_PER_RETENTION).clamp(PAUSE_MIN, PAUSE_MAX);
     let mut is_unfinished = false;
-    if let Some((table, stream)) = entry.table.as_ref().and_then(|table| Some((table, table.open_stream()?))) {
-        if stream.status == StreamStatus::Enabling {
-            store.sleep(LEASE_WAIT).await;
-            finish_enabling(store, table).await?;
-        }
+    if let Some(stream) = entry.table.as_ref().and_then(TableDefinition::open_stream) {
         let address = marks_address(stream);
         let (mut marks, basis) = read_marks(store, &address).await?;
         if let Some(due) = marks.iter().rposition(|mark| now.is_some_and(|now| is_older(mark.time, retention, now))) {

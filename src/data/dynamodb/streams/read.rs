@@ -92,7 +92,14 @@ impl Request for GetShardIterator {
         })?;
         if stream.status == StreamStatus::Enabling {
             // The iterator would otherwise miss a later write through a node that does not know the stream yet.
-            store.sleep(LEASE_WAIT).await;
+            let version = entry.table.as_ref().map_or(0, |table| table.version);
+            let known = async {
+                let mut table = session.table(name).await?;
+                table.renew(version).await.map(|()| table.older_leases_end())
+            };
+            // The table may have been deleted, which leaves its stream readable.
+            let end = Box::pin(known).await.unwrap_or_else(|_| store.instant().after(LEASE_WAIT));
+            store.sleep_until(end).await;
         }
         let log = stream.log(name, shard);
         let end = if self.shard_iterator_type == ShardIteratorType::TrimHorizon {

@@ -1,11 +1,11 @@
 //! The pass that gives every item its entries in new indexes.
 //!
-//! The pass begins once all leases without these indexes have ended. A write that is acknowledged later has therefore
-//! added its own entries, and the item of any other acknowledged write is listed by the pass.
+//! The pass begins once no write under a definition without these indexes can be proposed any longer. A later write has
+//! therefore added its own entries, and the item of any other write that takes effect is listed by the pass.
 
 use std::time::Duration;
 
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::page::{Cursor, ItemPage, visit};
@@ -24,7 +24,7 @@ const TRANSACTION_WAIT: Duration = Duration::from_millis(250);
 /// The interval at which the progress is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A backfill that has waited out the leases.
+/// A backfill that has waited out the older writes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct BackfillPass {
     /// The indexes that the pass fills. One that is added later needs a pass of its own.
@@ -53,9 +53,22 @@ pub(super) fn unfilled_indexes(table: &TableDefinition) -> Vec<TableId> {
 pub(super) struct Backfill {
     state: StateAccess,
     pass: Option<BackfillPass>,
+    /// The indexes that await the next pass, and the time at which this node first saw them all.
+    waiting: (Vec<TableId>, Instant),
 }
 
 impl Backfill {
+    /// Returns the time until a pass for the `unfilled` indexes may begin.
+    fn remaining_wait<S: Store>(&mut self, cx: &Context<S>, unfilled: &[TableId]) -> Duration {
+        let now = cx.store.instant();
+        let (known, since) = &mut self.waiting;
+        if !unfilled.iter().all(|id| known.contains(id)) {
+            *known = unfilled.to_vec();
+            *since = now;
+        }
+        since.after(cx.write_wait()).since(now)
+    }
+
     /// Fills the indexes for the next page. After an error, the next slice repeats that page.
     pub(super) async fn run<S: Store>(&mut self, cx: &Context<S>, mut table: LeasedTable<S>) -> Result<Slice, Error> {
         let unfilled = unfilled_indexes(table.definition());
@@ -66,8 +79,16 @@ impl Backfill {
             self.pass = saved.backfill;
         }
         self.pass.take_if(|pass| !pass.fills_any(&unfilled));
-        if self.pass.is_none() && !table.has_bug(InjectedBug::NoWaitForLeases) {
-            cx.store.sleep(LEASE_WAIT).await;
+        if self.pass.is_none()
+            && !table.definition().is_fresh_from_restore()
+            && !table.has_bug(InjectedBug::NoWaitForLeases)
+        {
+            let wait = self.remaining_wait(cx, &unfilled);
+            // A long wait would keep a worker from the other tables.
+            if wait > LEASE_WAIT {
+                return Ok(Slice::after(wait));
+            }
+            cx.store.sleep(wait).await;
         }
         let pass =
             self.pass.get_or_insert_with(|| BackfillPass { indexes: unfilled, cursor: Cursor::default(), items: 0 });

@@ -23,7 +23,7 @@ pub(super) const SWEEP: JobKind = JobKind::new("dynamodb_sweep", 2);
 /// The sweep of a table that has only a stream, which must not use up the time of the others.
 pub(super) const STREAM_SWEEP: JobKind = JobKind::new("dynamodb_stream_sweep", 2);
 pub(super) const CHECK: JobKind = JobKind::new("dynamodb_check", 2);
-/// The trimming, sealing and expiry of the streams of a name.
+/// The enabling, trimming, sealing and expiry of the streams of a name.
 pub(super) const STREAMS: JobKind = JobKind::new("dynamodb_streams", 100);
 pub(super) const PURGE: JobKind = JobKind::new("dynamodb_purge", 100);
 pub(super) const RECOVERY: JobKind = JobKind::new("dynamodb_recovery", 100);
@@ -40,6 +40,8 @@ pub(super) enum Task {
     Sweep(Box<Sweep>),
     Check(Box<Check>),
     Streams,
+    /// The end of the wait of a new stream, whose ID the job has.
+    EnableStream,
     Purge(Box<Purge>),
     Recovery(Box<Recovery>),
     Standby(Standby),
@@ -51,6 +53,7 @@ pub(super) fn jobs_of(
     entry: &CatalogEntry,
     owners: JobOwners,
     now: Instant,
+    write_wait: Duration,
     scale: impl Fn(Duration) -> Duration,
 ) -> Vec<JobSpec<Task>> {
     let mut jobs = Vec::new();
@@ -63,6 +66,10 @@ pub(super) fn jobs_of(
         jobs.push(JobSpec { version: now.as_nanos(), ..JobSpec::new(&STREAMS, name, 0, owners, Task::Streams) });
     }
     let Some(table) = entry.table.as_ref().filter(|table| table.status == TableStatus::Active) else { return jobs };
+    if let Some(stream) = table.open_stream().filter(|stream| stream.status == streams::StreamStatus::Enabling) {
+        let job = JobSpec::new(&STREAMS, name, stream.id.as_u128(), owners, Task::EnableStream);
+        jobs.push(JobSpec { delay: write_wait, ..job });
+    }
     let id = table.id.as_u128();
     let job = |kind, task| JobSpec { version: table.version, ..JobSpec::new(kind, name, id, owners, task) };
     jobs.push(JobSpec { delay: scale(check::INTERVAL_MIN), ..job(&CHECK, Task::Check(Box::default())) });

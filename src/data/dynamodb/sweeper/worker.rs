@@ -14,8 +14,9 @@ use super::schedule::{
     BACKFILL, CHECK, PURGE, READ, RECOVERY, STANDBY, STREAM_SWEEP, STREAMS, SWEEP, Slice, Task, jobs_of,
 };
 use super::standby::{self, Standby};
+use crate::items::WRITE_WAIT;
 use crate::tables::catalog::{self, Copies};
-use crate::tables::{LeasedTable, TableId, TableName};
+use crate::tables::{LEASE_WAIT, LeasedTable, TableId, TableName};
 use crate::{Database, Error, ErrorKind, InjectedBug, Store, lock, streams};
 
 /// The time limit of each request to the store.
@@ -75,12 +76,18 @@ pub(super) struct Context<S> {
     rank: Arc<dyn Fn(JobOwners) -> Option<usize> + Send + Sync>,
     stats: Arc<Mutex<SweepStats>>,
     speed: u32,
+    write_wait: Duration,
 }
 
 impl<S: Store> Context<S> {
     /// Returns the actual length of a pause.
     pub(super) fn scale(&self, pause: Duration) -> Duration {
         pause / self.speed
+    }
+
+    /// Returns the time for which a new index or stream waits for the writes under older definitions.
+    pub(super) fn write_wait(&self) -> Duration {
+        if self.database.has_bug(InjectedBug::NoWaitForWrites) { LEASE_WAIT } else { self.write_wait }
     }
 
     /// Returns the time by which items may be deleted, if one is known.
@@ -129,7 +136,15 @@ impl<S: Store> Sweeper<S> {
     /// Creates a sweeper that works through the node's own store, and deletes expired items by that store's clock.
     pub fn new(database: Arc<Database>, store: &S) -> Self {
         let store = store.with_timeout(STORE_TIMEOUT);
-        let cx = Context { database, store, clock: None, rank: Arc::new(|_| Some(0)), stats: Arc::default(), speed: 1 };
+        let cx = Context {
+            database,
+            store,
+            clock: None,
+            rank: Arc::new(|_| Some(0)),
+            stats: Arc::default(),
+            speed: 1,
+            write_wait: WRITE_WAIT,
+        };
         Self { cx, runner: JobRunner::new(1), next_listing: Instant::default() }
     }
 
@@ -153,6 +168,14 @@ impl<S: Store> Sweeper<S> {
     pub fn with_speed(mut self, factor: u32) -> Self {
         self.cx.speed = factor;
         Self { runner: JobRunner::new(factor), ..self }
+    }
+
+    /// Makes new indexes and streams wait only for the leases. A late write then relies on its writer to complete it.
+    #[cfg(any(test, feature = "fault-injection"))]
+    #[must_use]
+    pub const fn without_write_wait(mut self) -> Self {
+        self.cx.write_wait = LEASE_WAIT;
+        self
     }
 
     /// Looks for changes of the catalog in this node's partitions, and spawns workers for the jobs that are due.
@@ -256,7 +279,7 @@ impl<S: Store> JobSet for Context<S> {
             READ => format!("read the definition of table {table}"),
             BACKFILL => format!("backfill the indexes of table {table}"),
             CHECK => format!("check table {table}"),
-            STREAMS => format!("trim or close the streams of table {table}"),
+            STREAMS => format!("enable, trim or close the streams of table {table}"),
             PURGE => format!("purge the deleted data of table {table}"),
             RECOVERY => "finish a transaction".to_owned(),
             _ => format!("sweep table {table}"),
@@ -289,7 +312,7 @@ async fn run_slice<S: Store>(
             let changed_at = copy.get_or_insert((version, started)).1;
             let entry = catalog::read(&cx.store, &name()?).await?;
             let now = cx.store.instant();
-            let jobs = jobs_of(&key.subject, &entry, owners, now, |delay| cx.scale(delay));
+            let jobs = jobs_of(&key.subject, &entry, owners, now, cx.write_wait(), |delay| cx.scale(delay));
             schedule
                 .with(|schedule| schedule.replace(|task| task.subject == key.subject && *task.kind != READ, jobs, now));
             let delay = now.since(changed_at).saturating_mul(REREAD_FACTOR);
@@ -299,6 +322,9 @@ async fn run_slice<S: Store>(
         Task::Sweep(sweep) => sweep.run(cx, open.await?).await,
         Task::Check(check) => check.run(cx, open.await?).await,
         Task::Streams => streams::maintain(&cx.database, &cx.store, &name()?, cx.agreed_time()).await.map(Slice::after),
+        Task::EnableStream => {
+            streams::finish_enabling(&cx.store, &name()?, &TableId::new(key.id)).await.map(|()| Slice::LAST)
+        }
         Task::Purge(purge) => purge.run(cx, &name()?, &TableId::new(key.id)).await,
         Task::Recovery(recovery) => {
             let (partitions, _) = schedule.with(|schedule| cx.partitions(schedule)).unwrap_or_default();

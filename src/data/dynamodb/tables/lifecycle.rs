@@ -358,8 +358,6 @@ impl Request for UpdateTable {
             quota.take().map_or(Ok(()), |quota| quota.admit_index())
         };
         let table = catalog::alter_table(session, &name, &mut update).await?;
-        // The change is made, so it must not be reported as failed. The sweeper repeats this step.
-        streams::finish_enabling(&session.store, &table).await.unwrap_or_default();
         let status =
             if change.is_gradual() || !index_updates.is_empty() || stream.is_some() { "UPDATING" } else { "ACTIVE" };
         let mut description = describe(session.database, &table, status);

@@ -57,6 +57,13 @@ pub async fn begin_restore<S: Store>(
     catalog::create(store, table, None, &|_| false).await
 }
 
+impl TableDefinition {
+    /// Returns whether [`finish_restore`] has made the only change so far, so that no write has an older definition.
+    pub(crate) const fn is_fresh_from_restore(&self) -> bool {
+        self.restored_from.is_some() && self.version == 2
+    }
+}
+
 /// Gives table `name` the TTL and the stream of `saved` unless it has its own, if it was restored from `origin`.
 ///
 /// The table must have all of its items. The new stream starts empty. The call may be repeated.

@@ -227,7 +227,7 @@ fn description_has_the_counts_of_the_sweeper_if_they_can_be_read() {
         let item = json!({"p": {"S": "p"}, "s": {"S": sort}, attribute: {"S": "x"}});
         cluster.call("PutItem", json!({"TableName": "things", "Item": item})).unwrap();
     }
-    let mut sweeper = Sweeper::new(cluster.nodes[0].database.clone(), &cluster.nodes[0].store);
+    let mut sweeper = Sweeper::new(cluster.nodes[0].database.clone(), &cluster.nodes[0].store).without_write_wait();
     while cluster.elapsed() < Duration::from_secs(120) {
         cluster.run(sweeper.run_round());
         cluster.advance(Duration::from_secs(1));

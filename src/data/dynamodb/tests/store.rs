@@ -82,6 +82,8 @@ pub(crate) struct State {
     pub(crate) guesses: Option<BTreeMap<Address, Siblings>>,
     /// Whether searches for empty partitions find any.
     pub(crate) finds_empty_partitions: bool,
+    /// Whether a late write is dropped after its deadline. Most guarantees must hold without that.
+    pub(crate) refuses_overdue_writes: bool,
     pub(super) now: Duration,
     pub(super) hook: Option<Hook>,
     pub(super) requests: Vec<StoreRequest>,
@@ -387,7 +389,11 @@ impl RegisterStore for TestStore {
             let late = request.clone();
             self.spawn(async move {
                 store.sleep(delay).await;
-                drop(store.shared.lock().write(&late, attempt));
+                let is_overdue = late.deadline.is_some_and(|deadline| deadline <= store.instant());
+                let mut state = store.shared.lock();
+                if !(is_overdue && state.refuses_overdue_writes) {
+                    drop(state.write(&late, attempt));
+                }
             });
             Err(no_reply())
         } else {

@@ -140,7 +140,7 @@ impl Fixture {
 
     fn sweeper(&self) -> Sweeper<TestStore> {
         let node = &self.nodes[1];
-        Sweeper::new(node.database.clone(), &node.store)
+        Sweeper::new(node.database.clone(), &node.store).without_write_wait()
     }
 
     async fn rounds(&self, mut sweeper: Sweeper<TestStore>, seconds: u64) {
@@ -923,23 +923,25 @@ fn late_publisher_appends_nothing_after_the_seal() {
 }
 
 #[test]
-fn stream_is_enabled_only_after_the_leases_even_if_its_node_crashes() {
-    let mut fixture = Fixture::new();
-    assert!(fixture.set_stream(Some(BOTH)).unwrap_err().message.contains("already has an enabled stream"));
-    for (crashes, status) in [(false, "ENABLED"), (true, "ENABLING")] {
+fn i51_new_stream_has_records_at_once_but_is_enabled_only_after_the_older_writes() {
+    for (bug, early_status) in [(None, "ENABLING"), (Some(InjectedBug::NoWaitForWrites), "ENABLED")] {
+        let mut fixture = Fixture::new();
+        assert!(fixture.set_stream(Some(BOTH)).unwrap_err().message.contains("already has an enabled stream"));
         fixture.set_stream(None).unwrap();
         fixture.increment(1, "a").unwrap();
-        fixture.crash_at(if crashes { 2 } else { usize::MAX });
         let mut table = fixture.set_stream(Some("NEW_IMAGE")).unwrap();
-        fixture.heal();
         assert_eq!(table["StreamSpecification"], specification(Some("NEW_IMAGE")));
         fixture.arn = table["LatestStreamArn"].take();
-        assert_eq!(fixture.describe().unwrap()["StreamStatus"], status);
         fixture.increment(1, "a").unwrap();
         assert_eq!(fixture.records().len(), 1);
+        let node = &fixture.nodes[1];
+        bug.inspect(|bug| node.database.inject_bug(*bug));
+        // Each new sweeper starts the wait again.
+        for (seconds, status) in [(11, early_status), (14, "ENABLED")] {
+            fixture.run(fixture.rounds(Sweeper::new(node.database.clone(), &node.store), seconds));
+            assert_eq!(fixture.describe().unwrap()["StreamStatus"], status);
+        }
     }
-    fixture.sweep(2);
-    assert_eq!(fixture.describe().unwrap()["StreamStatus"], "ENABLED");
 }
 
 /// The last node deletes an item under the new definition, and the second still has a lease on the old one.

@@ -31,7 +31,7 @@ struct Runner<'a> {
 impl<'a> Runner<'a> {
     fn new(cluster: &'a TestCluster, node: usize) -> Self {
         let node = &cluster.nodes[node];
-        let sweeper = Sweeper::new(node.database.clone(), &node.store);
+        let sweeper = Sweeper::new(node.database.clone(), &node.store).without_write_wait();
         Self { cluster, sweeper, purged_items: 0, errors: Vec::new() }
     }
 
@@ -379,6 +379,43 @@ fn is_last_write_indexed(bug: Option<InjectedBug>) -> bool {
 fn backfill_waits_until_no_node_writes_under_the_old_definition() {
     assert!(is_last_write_indexed(None));
     assert!(!is_last_write_indexed(Some(InjectedBug::NoWaitForLeases)));
+}
+
+/// Returns whether the active index has each stored item, after a write whose node has stopped was `delay` on its way.
+fn is_late_write_indexed(delay: Duration, bug: Option<InjectedBug>) -> bool {
+    let cluster = TestCluster::new();
+    let table = create(&cluster, "things");
+    bug.inspect(|bug| cluster.nodes.iter().for_each(|node| node.database.inject_bug(*bug)));
+    cluster.state().refuses_overdue_writes = true;
+    let mut is_stopped = false;
+    cluster.set_hook(move |request| match request.kind {
+        _ if request.node != 2 => None,
+        _ if is_stopped => Some(Fault::TimeOut(Duration::from_secs(100))),
+        RequestKind::Write => {
+            is_stopped = true;
+            Some(Fault::ApplyLate(delay))
+        }
+        _ => None,
+    });
+    let request = json!({"TableName": "things", "Item": {"k": {"S": "late"}, "t": {"N": "1"}}});
+    let add_index = cluster.nodes[0].call("UpdateTable", create_index_request("things", "by-t", ("t", "N")));
+    let node = &cluster.nodes[1];
+    let mut runner = Runner { sweeper: Sweeper::new(node.database.clone(), &node.store), ..Runner::new(&cluster, 1) };
+    let sweep = cluster.after(Duration::from_millis(10), async {
+        add_index.await.unwrap();
+        runner.rounds(20, || false).await
+    });
+    drop(cluster.run(join(cluster.nodes[2].call("PutItem", request), sweep)));
+    assert!(is_active(&cluster));
+    cluster.addresses(&cluster.definition("things").indexes[0].id).len() == cluster.addresses(&table.id).len()
+}
+
+#[test]
+fn i51_backfill_outlasts_a_late_write_whose_writer_cannot_complete_it() {
+    for (seconds, bug) in [(9, InjectedBug::NoWaitForWrites), (15, InjectedBug::WriteWithoutDeadline)] {
+        assert!(is_late_write_indexed(Duration::from_secs(seconds), None));
+        assert!(!is_late_write_indexed(Duration::from_secs(seconds), Some(bug)));
+    }
 }
 
 #[test]

@@ -20,7 +20,7 @@ use std::future::ready;
 
 use futures_util::future::{OptionFuture, join, join3};
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::{Expiry, Hlc, WallTime};
+use quorate_protocol::types::{Expiry, Hlc, Instant, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
 
@@ -32,7 +32,7 @@ use super::invocation::{Target, TargetWrite};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels};
 use super::names::{BucketName, ObjectName};
 use super::read::manifest_address;
-use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, revision_of};
+use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of};
 use super::upload::upload_address;
 use super::versions::head::Head;
 use super::versions::injected_bug::{VersionBug, has_bug};
@@ -110,6 +110,8 @@ pub(super) struct Commit<'a> {
     original: Option<Original>,
     /// The bucket's record at its latest read.
     record: Option<BucketRecord>,
+    /// The start of that read, if it has followed a read of the head.
+    record_read_at: Instant,
     /// Whether the bucket existed after the head did. If it is being deleted, object GC will then find the head.
     has_confirmed_bucket: bool,
     is_versioned: bool,
@@ -133,7 +135,18 @@ impl<'a> Commit<'a> {
         original: Option<Original>,
     ) -> Self {
         let is_versioned = original.is_some_and(|original| original.id.is_some());
-        Self { bucket, name, condition, new, original, record: None, has_confirmed_bucket: false, is_versioned }
+        let record_read_at = Instant::default();
+        Self {
+            bucket,
+            name,
+            condition,
+            new,
+            original,
+            record: None,
+            record_read_at,
+            has_confirmed_bucket: false,
+            is_versioned,
+        }
     }
 
     /// Supplies the bucket's record, which a put needs before it can create an object without a read.
@@ -337,9 +350,11 @@ impl<I: RegisterStore> ObjectStore<I> {
             if let Some(outcome) = outcome {
                 return Ok(outcome);
             }
-            match target.write_if(if_unchanged(&found)?, commit.change(Head::default())).await? {
-                TargetWrite::ConditionFailed(current) => found = current,
-                decided => return commit.condition.outcome(&decided, commit),
+            let change = commit.change(Head::default());
+            match self.write_unversioned(target, commit.bucket, commit.record_read_at, &found, change).await? {
+                Some(TargetWrite::ConditionFailed(current)) => found = current,
+                Some(decided) => return commit.condition.outcome(&decided, commit),
+                None => commit.is_versioned = true,
             }
             outcome = self.prepare_commit(commit, &found, first_seen).await?;
         }
@@ -381,6 +396,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             old => condition.check((bucket, name), old)?,
         }
         let release = head.manifest().map(|old| self.release_chunks((bucket, name), old, VersionId::NULL));
+        commit.record_read_at = self.items.instant();
         let (checked, released, record) =
             join3(self.check_upload(commit), OptionFuture::from(release), self.bucket_record(bucket)).await;
         checked?;

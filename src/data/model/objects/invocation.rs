@@ -17,13 +17,13 @@
 //! - A request that fails for any other reason than its condition cancels nothing.
 
 use quorate_protocol::register::{Change, Condition, Outcome, ReceiptKey, Revision};
-use quorate_protocol::types::{Address, Hlc, WriteId};
-use quorate_protocol::wire::{GetReply, UpdateRequest};
+use quorate_protocol::types::{Address, Hlc, Instant, WriteId};
+use quorate_protocol::wire::{Decision, GetReply, UpdateRequest};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::store::{ObjectStore, StoreError, write_error};
 use crate::item_store::Attempt;
-use crate::registers::{self, RegisterStore};
+use crate::registers::{self, RegisterStore, WriteError};
 
 /// The identity that all attempts of a request share, and the position of one attempt among them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +60,18 @@ pub(super) enum TargetWrite {
     ConditionFailed(GetReply),
 }
 
+impl TargetWrite {
+    /// Converts the decision on a write that has the caller of an [`Invocation`].
+    fn of_attempt(decision: Decision) -> Self {
+        match decision.current {
+            None if decision.replayed => Self::AppliedEarlier(decision.revision),
+            None => Self::Applied(decision.revision),
+            Some(_) if decision.outcome == Outcome::Canceled => Self::Canceled,
+            Some(current) => Self::ConditionFailed(current),
+        }
+    }
+}
+
 /// The linearizable item in which a request takes effect.
 pub(super) struct Target<'a, I> {
     store: &'a ObjectStore<I>,
@@ -88,28 +100,57 @@ impl<I: RegisterStore> Target<'_, I> {
         condition: Condition,
         change: Change,
     ) -> Result<TargetWrite, StoreError<I>> {
+        self.write_by(None, condition, change).await.map_err(write_error)
+    }
+
+    /// Like [`Self::write_if`], but the write is not proposed after `deadline`.
+    pub(super) async fn write_by(
+        &mut self,
+        deadline: Option<Instant>,
+        condition: Condition,
+        change: Change,
+    ) -> Result<TargetWrite, WriteError<I::Error>> {
         let floor = self.revision_floor.filter(|_| change != Change::Resolve);
+        let adjust = |request: &mut UpdateRequest| {
+            request.revision_floor = floor;
+            request.deadline = deadline;
+        };
+        let items = &self.store.items;
         let Some(Invocation { caller, .. }) = self.store.invocation else {
-            let write = registers::write_above(&self.store.items, self.address.clone(), condition, change, floor);
-            let decision = write.await.map_err(write_error)?;
+            let decision = registers::write_adjusted(items, self.address.clone(), condition, change, adjust).await?;
             return Ok(decision.current.map_or(TargetWrite::Applied(decision.revision), TargetWrite::ConditionFailed));
         };
+        let mut request = self.next_request(caller, condition, change);
+        adjust(&mut request);
+        let decision = registers::write_in_range(items, &mut request).await;
+        self.last_sequence = request.write_id.sequence();
+        decision.map(TargetWrite::of_attempt)
+    }
+
+    /// Learns the outcome of the write `write_id`, and keeps it from applying later. Returns `None` if it had no
+    /// effect. Unlike [`Self::resolve`], this lets the request go on.
+    pub(super) async fn settle(&mut self, write_id: WriteId) -> Result<Option<TargetWrite>, WriteError<I::Error>> {
+        let items = &self.store.items;
+        let Some(Invocation { caller, .. }) = self.store.invocation else {
+            let request = UpdateRequest::new(self.address.clone(), write_id, Condition::None, Change::Resolve);
+            let decision = registers::write_with_id(items, &request).await?;
+            return Ok(decision.current.is_none().then_some(TargetWrite::Applied(decision.revision)));
+        };
+        // This write cannot apply. As a repeat, it leaves a receipt, below which the caller's attempts are refused.
+        let request = self.next_request(caller, Condition::Revision(Revision::new(u64::MAX)), Change::Delete);
+        self.last_sequence = request.write_id.sequence();
+        let write = TargetWrite::of_attempt(registers::write_with_id(items, &request).await?);
+        Ok(Some(write).filter(|write| !matches!(write, TargetWrite::ConditionFailed(_))))
+    }
+
+    /// Creates a write of the request's `caller` that follows those of this attempt.
+    fn next_request(&self, caller: u64, condition: Condition, change: Change) -> UpdateRequest {
         let items = &self.store.items;
         // The random counter separates the attempts that different nodes execute in the same millisecond.
         let now = registers::spread(items, Hlc::at(items.now()));
         let write_id = WriteId::of_caller(caller, now.max(self.last_sequence.tick(now.wall_time())));
-        let mut request = UpdateRequest::new(self.address.clone(), write_id, condition, change);
-        request.receipt_key = ReceiptKey::Caller;
-        request.purpose = items.purpose();
-        request.revision_floor = floor;
-        let decision = registers::write_in_range(items, &mut request).await.map_err(write_error)?;
-        self.last_sequence = request.write_id.sequence();
-        Ok(match decision.current {
-            None if decision.replayed => TargetWrite::AppliedEarlier(decision.revision),
-            None => TargetWrite::Applied(decision.revision),
-            Some(_) if decision.outcome == Outcome::Canceled => TargetWrite::Canceled,
-            Some(current) => TargetWrite::ConditionFailed(current),
-        })
+        let request = UpdateRequest::new(self.address.clone(), write_id, condition, change);
+        UpdateRequest { receipt_key: ReceiptKey::Caller, purpose: items.purpose(), ..request }
     }
 
     /// Ends the request without a write. Returns the revision of an earlier attempt that was applied, if any.

@@ -50,6 +50,7 @@ pub trait RegisterStore: ItemStore {
     /// Sends a write, and retries it under the same write ID until it has a reply or times out.
     ///
     /// An implementation tracks its attempts with [`OpenAttempts`], and decodes with [`UpdateReply::decode_for`].
+    /// The time budget of an attempt must end by the [`UpdateRequest::deadline`].
     fn send_update(
         &self,
         request: &UpdateRequest,
@@ -302,7 +303,7 @@ pub async fn write_above<S: RegisterStore>(
 }
 
 /// Like [`write()`], but lets `adjust` set the optional fields of the request.
-async fn write_adjusted<S: RegisterStore>(
+pub(crate) async fn write_adjusted<S: RegisterStore>(
     store: &S,
     address: Address,
     condition: Condition,

@@ -279,17 +279,22 @@ impl<S: SpawningStore, U, T> UpdateBatch<'_, S, U, T> {
 
     /// Writes the item, and returns its new revision. Returns `None` after a conflict: the write was not applied and
     /// never will be. An unknown outcome is resolved first, for as long as the deadlines of the calls allow.
+    ///
+    /// The write is not proposed after `deadline`.
     pub async fn write(
         &mut self,
         condition: Condition,
         change: Change,
+        deadline: Option<Instant>,
     ) -> Result<Option<Revision>, WriteError<S::Error>> {
         let store = &self.queue.store;
         let address = &self.queue.key.2;
         let checksum = self.guessed_checksum;
         let sent = store.instant();
-        let write =
-            write_adjusted(store, address.clone(), condition, change, |request| request.guessed_checksum = checksum);
+        let write = write_adjusted(store, address.clone(), condition, change, |request| {
+            request.guessed_checksum = checksum;
+            request.deadline = deadline;
+        });
         let Decision { current, contended, revision, .. } = match write.await {
             Err(error @ WriteError::OutcomeUnknown { write_id, .. }) => {
                 // Boxed, so that the task of every queue is not as large as this rare step.

@@ -81,7 +81,7 @@ async fn commit<S: SpawningStore>(
         }
         let Snapshot { value, revision, expires_at, .. } = draft.item;
         let change = value.map_or(Change::Delete, |value| Change::Put { value, expires_at, preserved_time: None });
-        if batch.write(Condition::Revision(revision), change).await?.is_some() {
+        if batch.write(Condition::Revision(revision), change, None).await?.is_some() {
             break;
         }
     }

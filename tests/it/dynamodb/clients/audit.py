@@ -437,13 +437,13 @@ def check_streams():
         iterator = case("GetShardIterator", shard | {"ShardIteratorType": kind} | (position or {}))
         return case("GetRecords", iterator | limit, None if expected is None else {"Records": expected})["Records"]
 
-    def check_view(table, description, view):
+    def check_view(table, description, view, **status):
         """Returns the stream, its shards, the shard that has changed, and its records."""
         stream = {"StreamArn": description["TableDescription"]["LatestStreamArn"]}
         for one in [old, new]:
             send("PutItem", table | {"Item": one})
         send("DeleteItem", table | {"Key": key(1)})
-        expected = table | {"StreamViewType": view, "StreamStatus": "ENABLED", "KeySchema": SCHEMA["KeySchema"]}
+        expected = table | {"StreamViewType": view, "KeySchema": SCHEMA["KeySchema"]} | status
         shards = case("DescribeStream", stream, {"StreamDescription": expected})["StreamDescription"]["Shards"]
         shards = [stream | {"ShardId": shard["ShardId"]} for shard in shards]
         shard = next(shard for shard in shards if read(shard, "TRIM_HORIZON"))
@@ -457,10 +457,12 @@ def check_streams():
     views = choices(MODEL.shape_for("StreamViewType"))
     for view, next_view in zip(views, views[1:] + views[:1]):
         table = {"TableName": f"streamed-{view}"}
-        check_view(table, case("CreateTable", table | SCHEMA | ON_DEMAND | specification(view)), view)
+        description = case("CreateTable", table | SCHEMA | ON_DEMAND | specification(view))
+        check_view(table, description, view, StreamStatus="ENABLED")
         case("UpdateTable", table | {"StreamSpecification": {"StreamEnabled": False}})
         description = case("UpdateTable", table | specification(next_view))
         stream, shards, shard, records = check_view(table, description, next_view)
+    wait_for("DescribeStream", stream, {"StreamDescription": {"StreamStatus": "ENABLED"}})
 
     second = {"SequenceNumber": records[1]["dynamodb"]["SequenceNumber"]}
     read(shard, "AT_SEQUENCE_NUMBER", records[1:], second)

@@ -109,6 +109,7 @@ impl Frontend {
         // The server corrects a wrong clock by those of the other members.
         let agreed_time = move || Some(WallTime::from_millis(clock.now().as_millis() - clock_error_ms));
         let sweeper = Sweeper::new(database.clone(), &store).with_speed(options.sweep_speed).with_clock(agreed_time);
+        let sweeper = if options.changes.late_index_ms.is_some() { sweeper } else { sweeper.without_write_wait() };
         let latest = view.clone();
         // Two nodes sweep each table, as they do while they disagree on which owners are up.
         let sweeper = sweeper.with_rank(move |owners| {

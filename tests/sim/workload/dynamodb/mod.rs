@@ -62,6 +62,8 @@ pub(crate) struct DynamoDbWorkload {
     requests: StoreRequests,
     /// The times for which a step is scheduled.
     steps: BTreeSet<u64>,
+    /// The time at which all front ends restart, if they do and have not yet.
+    restart_at: Option<u64>,
     is_checked: bool,
 }
 
@@ -83,6 +85,7 @@ impl DynamoDbWorkload {
             frontends: BTreeMap::new(),
             requests: StoreRequests::new(seed, options.clone()),
             steps: BTreeSet::new(),
+            restart_at: options.changes.late_index_ms.map(|start_ms| (start_ms + 1_000) * MS),
             is_checked: false,
         }
     }
@@ -136,6 +139,11 @@ impl DynamoDbWorkload {
             self.frontends.clear();
             self.requests.clear();
             return self.shared.borrow_mut().connections.clear();
+        }
+        if self.restart_at.take_if(|at| *at <= sim.now).is_some() {
+            self.frontends.clear();
+            // Later stalls would only delay the backfill.
+            self.requests.options.write_stalls = 0;
         }
         self.requests.advance(sim);
         self.run_frontends(sim);

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::WriteError;
-use quorate_protocol::wire::{FailureCode, RangeReply};
+use quorate_protocol::types::DYNAMODB_CATALOG_TABLE;
+use quorate_protocol::wire::{FailureCode, RangeReply, UpdateRequest};
 
 use super::options::DynamoDbOptions;
 use crate::cluster::SimCluster;
@@ -54,7 +55,12 @@ impl StoreRequests {
             let cause = RequestFailed(FailureCode::QuorumNotMet);
             if is_refused { ItemResponse::Update(Err(WriteError::NotApplied(cause))) } else { timeout(&request) }
         });
-        let time = match matches!(request, RegisterRequest::Update(..)) && self.rng.chance(self.options.write_stalls) {
+        // A late index needs its table and its definition on time.
+        let is_spared = |update: &UpdateRequest| {
+            self.options.changes.late_index_ms.is_some() && update.address.table().as_str() == DYNAMODB_CATALOG_TABLE
+        };
+        let may_stall = matches!(&request, RegisterRequest::Update(update, _) if !is_spared(update));
+        let time = match may_stall && self.rng.chance(self.options.write_stalls) {
             true => now + self.rng.between(0, self.options.stall_ms_max * MS),
             false => now + self.stall(),
         };

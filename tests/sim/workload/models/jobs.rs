@@ -233,7 +233,7 @@ async fn run_jobs(store: SimItemStore, host: Arc<Host>) {
     let objects = ObjectJobs::new(ObjectStore::with_grace_periods(store.clone(), GRACE_PERIODS), host.clone(), SPEED);
     let ranks = host.clone();
     let sweeper = Sweeper::new(Database::new("us-east-1", "000000000000"), &store);
-    let mut sweeper = sweeper.with_speed(SPEED).with_rank(move |owners| ranks.rank(owners));
+    let mut sweeper = sweeper.with_speed(SPEED).without_write_wait().with_rank(move |owners| ranks.rank(owners));
     loop {
         drop(objects.run_round());
         host.work.finish_if(sweeper.run_round().await.purged_items > 0, "purge");

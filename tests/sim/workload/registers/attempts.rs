@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::{OpenAttempts, WriteError};
-use quorate_protocol::types::{Address, Consistency};
+use quorate_protocol::types::{Address, Consistency, Instant};
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, RangeReply, RangeRequest, ScanReply,
     ScanRequest, UpdateReply, UpdateRequest, WaitRequest, decode_control,
@@ -127,19 +127,28 @@ fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
         RegisterRequest::Wait(wait) => (Kind::Wait, wait.to_body()),
     };
     let budget = if is_loading { rng.between(load.budget_ms_min, load.budget_ms_max) } else { HEALED_BUDGET_MS };
+    let is_repeat = pending.open.start() == Attempt::Repeat && kind.is_write();
+    let is_unrouted = rng.chance(300_000);
+    let attempt = pending.attempt;
+    let arrival = sim.now + rng.between(20_000, CLIENT_LATENCY_NS_MAX);
+    let is_stalled = is_loading && kind.is_write() && rng.chance(load.registers.stalled);
+    let stall_ms = if is_stalled { rng.between(1, STALL_MS_MAX) >> rng.pick(&[0, 4, 8]) } else { 0 };
+    let update = if let RegisterRequest::Update(update, _) = &pending.request { Some(update) } else { None };
+    // A write with a deadline comes from a front end, which shares its clock with the shard.
+    let deadline = update.and_then(|update| update.deadline).map_or(u64::MAX, Instant::as_nanos);
+    let budget = budget.min(deadline.saturating_sub(arrival + stall_ms * MS) / MS);
+    if budget == 0 {
+        pending.open.record_failure(FailureCode::NotApplied);
+        return sim.events.push(arrival, SimEvent::Timeout { operation: id, attempt });
+    }
     let budget_ms = u32::try_from(budget).expect("a time budget is at most a few seconds");
     let header = Header::new(kind, id, budget_ms, sim.nodes[0].view.layout.id()).without_tombstones();
-    let header = if pending.open.start() == Attempt::Repeat && kind.is_write() { header.as_repeat() } else { header };
-    let header = if rng.chance(300_000) { header.as_unrouted() } else { header };
-    let header = match &pending.request {
-        RegisterRequest::Update(update, _) => header.with_receipt_key(update.receipt_key),
-        _ => header,
-    };
+    let header = if is_repeat { header.as_repeat() } else { header };
+    let header = if is_unrouted { header.as_unrouted() } else { header };
+    let header = update.map_or(header, |update| header.with_receipt_key(update.receipt_key));
     let bytes = Frame::new(header, body).to_bytes();
-    let (attempt, arrival) = (pending.attempt, sim.now + rng.between(20_000, CLIENT_LATENCY_NS_MAX));
-    if is_loading && kind.is_write() && rng.chance(load.registers.stalled) {
+    if is_stalled {
         // The client loses its connection and retries at once, while this attempt is still on its way.
-        let stall_ms = rng.between(1, STALL_MS_MAX) >> rng.pick(&[0, 4, 8]);
         let request = SimEvent::Request { node, operation: id, attempt: LATE_ATTEMPT, bytes };
         sim.events.push(arrival + stall_ms * MS, request);
         return sim.events.push(arrival, SimEvent::Timeout { operation: id, attempt });

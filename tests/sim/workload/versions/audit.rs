@@ -76,7 +76,7 @@ async fn retry<T>(access: &BucketAccess, step: impl AsyncFn() -> Result<T, Failu
 
 async fn enable_versioning(access: &BucketAccess) {
     if !access.bucket.is_versioned.get() {
-        retry(access, async || access.objects().enable_versioning(&access.bucket.name).await).await;
+        retry(access, async || access.objects().start_versioning(&access.bucket.name).await).await;
     }
 }
 

@@ -14,7 +14,7 @@ use quorate_protocol::purge::PurgeEpoch;
 
 use super::Shared;
 use super::objects::{BucketAccess, Failure, SimBucket, body, encode_tags, labels};
-use super::options::VersionOptions;
+use super::options::{DURATION_MS_MAX, VersionOptions};
 use crate::checkers::versions::{Action, Call, Condition, Content, TagClass, Tags};
 use crate::rng::SimRng;
 use crate::workload::item_store::SimItemStore;
@@ -58,12 +58,30 @@ impl Client {
             while !matches!(self.attempt(&bucket, None, create).await, Some(Ok(()))) {}
             self.shared.buckets.borrow_mut().push(bucket.clone());
             self.pause(self.options.unversioned_ms_max).await;
-            let enable = async |access: BucketAccess| access.objects().enable_versioning(&access.bucket.name).await;
-            while !matches!(self.attempt(&bucket, None, enable).await, Some(Ok(()))) {}
+            if self.options.awaits_late_writes {
+                self.enable_and_read(&bucket).await;
+            } else {
+                let enable = async |access: BucketAccess| access.objects().start_versioning(&access.bucket.name).await;
+                while !matches!(self.attempt(&bucket, None, enable).await, Some(Ok(()))) {}
+            }
             bucket.is_versioned.set(true);
             while !self.is_full(&bucket, 0) && !self.is_full(&bucket, 1) {
                 self.pause(20).await;
             }
+        }
+    }
+
+    /// Enables versioning with its wait, and reads the `null` versions, which no late write may replace from then on.
+    async fn enable_and_read(&mut self, bucket: &Rc<SimBucket>) {
+        self.options.timeout_ms = DURATION_MS_MAX;
+        let enable = async |access: BucketAccess| access.objects().enable_versioning(&access.bucket.name).await;
+        while !matches!(self.attempt(bucket, None, enable).await, Some(Ok(()))) {}
+        let access = self.access(bucket);
+        let now = access.now();
+        for object in [0, 1] {
+            access.history(object, |history| history.enabled_at = Some(now));
+            let read = async move |access: BucketAccess| access.read(object, Some(VersionId::NULL)).await;
+            self.attempt(bucket, None, read).await;
         }
     }
 
@@ -98,7 +116,8 @@ impl Client {
             let id = self.choose_id(&bucket, object);
             let id_or_current = self.rng.pick(&[Some(id), Some(id), None]);
             let limit = self.rng.pick(&[1, 2, 3, 100]);
-            let action = match self.rng.below(20) {
+            let only_puts = self.options.awaits_late_writes && !bucket.is_versioned.get();
+            let action = match self.rng.below(if only_puts { 6 } else { 20 }) {
                 0..6 => {
                     let content = Content { etag: self.next_serial(), tags: self.new_tags() };
                     Action::Add { content: Some(content), id: None }
@@ -140,7 +159,9 @@ impl Client {
             history.calls.len() - 1
         });
         let write = Write { object, action, condition, upload };
-        let invocation_id = self.rng.chance(700_000).then(|| self.next_serial().to_be_bytes());
+        // A retry would overtake a late attempt.
+        let has_id = self.rng.chance(700_000) && !self.options.awaits_late_writes;
+        let invocation_id = has_id.then(|| self.next_serial().to_be_bytes());
         let epoch = self.shared.epoch.get();
         // A completion can be repeated even without an invocation ID.
         let attempts = if invocation_id.is_some() || upload.is_some() { ATTEMPTS_MAX } else { 1 };

@@ -20,8 +20,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use quorate_model::registers::WriteError;
 use quorate_protocol::purge::PurgeEpoch;
-use quorate_protocol::register::Change;
-use quorate_protocol::types::{Address, Instant, WallTime};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Address, Instant, OBJECTS_TABLE, WallTime};
 use quorate_protocol::wire::{FailureCode, WritePurpose};
 
 use self::client::Client;
@@ -259,7 +259,14 @@ impl VersionWorkload {
             self.shared.written.borrow_mut().extend(stored.filter(|address| audit::must_vanish(address)).cloned());
             let mut send_at = sim.now;
             let stalls = if matches!(request, ItemRequest::Update(..)) { options.write_stalls } else { options.stalls };
-            if has_faults && self.rng.chance(stalls) {
+            if options.awaits_late_writes {
+                let is_overwrite = matches!(&request, ItemRequest::Update(update, _)
+                    if update.address.table().as_str() == OBJECTS_TABLE
+                        && matches!(update.condition, Condition::Revision(_)));
+                if has_faults && is_overwrite && self.rng.chance(stalls) {
+                    send_at += self.rng.between(options.stall_ms_max * MS / 2, options.stall_ms_max * MS);
+                }
+            } else if has_faults && self.rng.chance(stalls) {
                 send_at += self.rng.between(1, options.stall_ms_max * MS) >> self.rng.below(3);
             }
             self.stalled.entry(send_at).or_default().push((store.clone(), id, request));

@@ -146,7 +146,7 @@ impl BucketAccess {
 
     pub(super) fn history<T>(&self, object: usize, visit: impl FnOnce(&mut VersionHistory) -> T) -> T {
         let path = (self.bucket.name.clone(), self.bucket.objects[object].clone());
-        let new = || VersionHistory { calls: Vec::new(), has_rules: !self.bucket.rules.is_empty() };
+        let new = || VersionHistory { has_rules: !self.bucket.rules.is_empty(), ..VersionHistory::default() };
         visit(self.shared.histories.borrow_mut().entry(path).or_insert_with(new))
     }
 

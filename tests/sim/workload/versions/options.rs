@@ -24,6 +24,8 @@ pub struct VersionOptions {
     pub duration_ms: u64,
     /// The longest time for which a new bucket stays unversioned, in milliseconds.
     pub unversioned_ms_max: u64,
+    /// Whether enabling versioning includes the wait for I51 (late writes are not proposed), which takes most of a run.
+    pub awaits_late_writes: bool,
     /// The number of writes to an object after which the clients move to a new bucket.
     pub writes_per_object: usize,
     /// The probability that a bucket has lifecycle rules.
@@ -89,6 +91,7 @@ fn add_clients(options: &mut SimOptions) {
         processes: rng.pick(&[2, 4]),
         duration_ms: if options.nemesis.lull_ms > 0 { DURATION_MS_MAX } else { 4_000 },
         unversioned_ms_max: rng.pick(&[1, 100, 500]),
+        awaits_late_writes: false,
         writes_per_object: rng.pick(&[8, 24]),
         rules: rng.pick(&[0, 500_000]),
         multipart: rng.pick(&[0, 100_000, 400_000]),
@@ -131,6 +134,18 @@ pub(crate) fn expose(options: &mut SimOptions, bug: VersionBug) {
             load.write_stalls = 0;
             load.stall_ms_max = 100;
             load.writes_per_object = 24;
+        }
+        // The last write of an object stalls until versioning is enabled.
+        VersionBug::EnableWithoutWait | VersionBug::ReplaceWithoutDeadline => {
+            load.awaits_late_writes = true;
+            load.duration_ms = DURATION_MS_MAX;
+            load.unversioned_ms_max = 1_000;
+            load.clients = 1;
+            load.writes_per_object = 2;
+            load.multipart = 0;
+            load.stalls = 0;
+            load.write_stalls = 300_000;
+            load.stall_ms_max = 9_500;
         }
         VersionBug::CollectCompletedUpload => load.multipart = 400_000,
         // A completion ends after its commit, and other calls come before its retry.

@@ -1,5 +1,6 @@
 //! Scripted scenarios for linearizable items. Most run once as they are, and once with each bug that they must detect.
 
+mod deadlines;
 mod dynamodb_tables;
 mod feed;
 mod full_disk;

@@ -17,18 +17,20 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, WallTime, end_of_prefix};
+use quorate_protocol::types::{Address, Instant, WallTime, end_of_prefix};
 use quorate_protocol::wire::{GetReply, RangeRequest, WritePurpose};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::config::BucketGeneration;
 use crate::objects::error::ObjectError;
+use crate::objects::invocation::TargetWrite;
 use crate::objects::manifest::Manifest;
 use crate::objects::names::{BucketName, ObjectName};
 use crate::objects::record;
-use crate::objects::store::{ObjectStore, StoreError, revision_of, with_sort_key};
+use crate::objects::store::{ObjectStore, StoreError, revision_of, with_sort_key, write_error};
 use crate::objects::upload::{FIRST_NAME, Upload, first_manifest_address};
+use crate::objects::versions::enabling::UNVERSIONED_WRITE_TIMEOUT;
 use crate::objects::versions::expiry::VersionScan;
 use crate::objects::versions::head::Head;
 use crate::objects::versions::injected_bug::{VersionBug, has_bug};
@@ -301,6 +303,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let request = RangeRequest { until: range.end.clone(), limit: STEP_ITEMS, ..RangeRequest::from(first.clone()) };
         let mut skipped = Vec::new();
         let (items, mut rest) = self.read_page_skipping(request, Some(&mut skipped)).await?;
+        // The bucket is read again before the deletes begin.
+        let deadline = self.items.instant().after(UNVERSIONED_WRITE_TIMEOUT);
         let mut deletes = Vec::new();
         let mut scans = Vec::new();
         for (sort, found) in items {
@@ -309,7 +313,8 @@ impl<I: RegisterStore> ObjectStore<I> {
                 break;
             }
             if let Some(item) = DueItem::select(&enabled.rules, &sort, &found, now, &mut scans) {
-                deletes.push(self.delete_due(bucket, enabled.versioning, item, with_sort_key(&first, sort)?, found));
+                let address = with_sort_key(&first, sort)?;
+                deletes.push(self.delete_due(bucket, enabled.versioning, deadline, item, address, found));
             }
         }
         if !deletes.is_empty() && self.enabled_rules(bucket).await?.as_ref() != Some(enabled) {
@@ -337,10 +342,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(stats)
     }
 
+    /// Expires an object or aborts an upload. An unversioned object is not deleted after `deadline`.
     async fn delete_due(
         &self,
         bucket: &BucketName,
         versioning: Versioning,
+        deadline: Instant,
         item: DueItem,
         address: Address,
         found: GetReply,
@@ -366,7 +373,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             if let Some(manifest) = head.manifest() {
                 self.release_chunks((bucket, &name), manifest, VersionId::NULL).await?;
             }
-            self.write_if(address, unchanged, Change::Delete).await?.is_ok()
+            let written = self.target(address).write_by(Some(deadline), unchanged, Change::Delete).await;
+            matches!(written.map_err(write_error)?, TargetWrite::Applied(_))
         };
         Ok(LifecycleStats { expired: is_deleted.into(), aborted: 0 })
     }

@@ -129,8 +129,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(self.find_record(name).await?.0.versioning)
     }
 
-    /// Makes every write that begins afterward keep the version that it replaces. This cannot be undone.
-    pub async fn enable_versioning(&self, name: &BucketName) -> Result<(), StoreError<I>> {
+    /// Makes every write that begins afterward keep the version that it replaces. This is the first step of
+    /// [`Self::enable_versioning`], which also waits for the earlier writes.
+    pub async fn start_versioning(&self, name: &BucketName) -> Result<(), StoreError<I>> {
         let address = name.record_address();
         let mut target = self.target(address.clone());
         let mut found = self.read(address.clone()).await?;

@@ -265,6 +265,10 @@ impl RegisterStore for MemoryStore {
         let is_new = !self.state().items.contains_key(&request.address);
         self.cross_link(0, 1 + u64::from(is_new)).await;
         self.wait().await;
+        if request.deadline.is_some_and(|deadline| deadline <= self.instant()) {
+            let cause = MemoryError::Unavailable;
+            return Err(WriteError::OutcomeUnknown { write_id: request.write_id, cause, no_effect: false });
+        }
         let mut state = self.state();
         if state.is_disk_full && request.change.value().is_some() && request.purpose == WritePurpose::Store {
             return Err(WriteError::NotApplied(MemoryError::Unavailable));

@@ -10,7 +10,7 @@ use super::races::{REQUESTS_MAX, SIZE, schedules};
 use super::tags::largest_tags;
 use super::undecodable::{MALFORMED, NEWER, overwrite};
 use super::*;
-use crate::item_store::Attempt;
+use crate::item_store::{Attempt, ItemStore as _};
 use crate::objects::versions::rows::row_address;
 
 /// The content of a version, or `None` for a marker.
@@ -239,6 +239,49 @@ fn delete_by_id_that_dies_at_any_step_is_atomic_and_leaves_nothing() {
         }
         poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
         assert_eq!([OBJECTS_TABLE, VERSIONS_TABLE].map(|table| fixture.memory.count(table)), [0, 0]);
+    }
+}
+
+#[test]
+fn i51_enabling_waits_unless_the_bucket_is_empty() {
+    let fixture = Fixture::new();
+    let time_to_enable = || {
+        let start = fixture.memory.instant();
+        fixture.enable();
+        fixture.memory.instant().since(start).as_secs()
+    };
+    assert_eq!(time_to_enable(), 0);
+    poll_once(fixture.put_if(ObjectCondition::None, 9, 0)).unwrap();
+    assert_eq!(time_to_enable(), 7);
+}
+
+/// An overwrite stalls before each of its requests in turn, for as long as it takes to enable versioning or not.
+#[test]
+fn i51_stalled_overwrite_succeeds_and_keeps_the_old_object_once_versioning_is_enabled() {
+    let invocations = [None, Some(Invocation::new("key", b"id", Attempt::First))];
+    for (invocation, enables) in invocations.into_iter().flat_map(|id| [(id, false), (id, true)]) {
+        for requests in 0..8 {
+            let fixture = Fixture::new();
+            poll_once(fixture.put_if(ObjectCondition::None, 9, 0)).unwrap();
+            let mut writer = fixture.other_node();
+            writer.objects = writer.objects.with_invocation(invocation);
+            let mut put = Box::pin(writer.put_if(ObjectCondition::None, 9, 1));
+            fixture.memory.stall_after(Some(requests));
+            if put.as_mut().now_or_never().is_some() {
+                break;
+            }
+            fixture.memory.stall_after(None);
+            if enables {
+                fixture.enable();
+            } else {
+                fixture.memory.advance(7_000);
+            }
+            let old = fixture.contents();
+            poll_once(put).unwrap();
+            let new = fixture.contents();
+            assert_eq!(new[0].1, Some(bytes(9, 1)));
+            assert!(if enables { new.ends_with(&old) } else { new.len() == 1 }, "{requests}: {old:?} and {new:?}");
+        }
     }
 }
 

@@ -43,6 +43,10 @@ pub enum VersionBug {
     IgnoreBucketFlag,
     /// A writer that has read the bucket's record before versioning was enabled replaces a versioned head.
     IgnoreVersionedHead,
+    /// Violates I51 (late writes are not proposed): enabling versioning does not wait for the unversioned writes.
+    EnableWithoutWait,
+    /// Violates I51 (late writes are not proposed): an unversioned write may replace its object at any later time.
+    ReplaceWithoutDeadline,
     /// Enabling versioning changes the bucket's generation, so the bucket loses its configuration.
     EnableChangesGeneration,
     /// A head has the size limit of one manifest.

@@ -29,6 +29,7 @@
 //! - If a head is lost, its rows are not listed until the name is written again. Backups report them as missing.
 
 mod delete;
+pub(super) mod enabling;
 pub(super) mod expiry;
 pub(super) mod head;
 pub(super) mod injected_bug;

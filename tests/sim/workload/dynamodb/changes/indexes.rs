@@ -1,10 +1,13 @@
 //! The clients that create, read, verify and delete indexes.
 
+use std::time::Duration;
+
 use futures_util::FutureExt as _;
 use quorate_dynamodb::queries::TableWalk;
 use quorate_dynamodb::sweeper::{Findings, verify};
 use quorate_dynamodb::tables::read_definition;
 use quorate_dynamodb::{ErrorKind, Operation};
+use quorate_model::item_store::ItemStore as _;
 use serde_json::{Value, json};
 
 use super::super::client::{PARTITION_KEYS, Reply, key, number};
@@ -51,10 +54,13 @@ fn definition(name: &str) -> Value {
 impl User {
     /// Notes the table's indexes, and creates and deletes them forever if they are to change.
     pub(super) async fn manage_indexes(&mut self) {
+        if let Some(start_ms) = self.options.late_index_ms {
+            self.client.clock.sleep(Duration::from_millis(start_ms)).await;
+        }
         for number in 0_u32.. {
             self.client.pause().await;
             let Ok(names) = self.active_indexes().await else { continue };
-            if self.options.indexes == Lifetime::Always {
+            if self.options.indexes == Lifetime::Always || self.options.late_index_ms.is_some() && !names.is_empty() {
                 return;
             }
             let request = match &names[..] {
@@ -88,7 +94,8 @@ impl User {
             if index["IndexStatus"] != "ACTIVE" {
                 return Err(format!("the index {name} is {}", index["IndexStatus"]));
             }
-            let complete_from = if name == FIRST_INDEX { 0 } else { self.client.now() };
+            let is_complete = name == FIRST_INDEX || self.options.late_index_ms.is_some();
+            let complete_from = if is_complete { 0 } else { self.client.now() };
             let new = KnownIndex { complete_from, may_be_deleted: false };
             self.records.borrow_mut().indexes.entry(name.clone()).or_insert(new);
             names.push(name);

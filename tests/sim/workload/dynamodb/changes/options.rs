@@ -33,6 +33,9 @@ pub enum Lifetime {
 pub struct ChangeOptions {
     /// The lifetime of the table's indexes.
     pub indexes: Lifetime,
+    /// The time at which the only index is added, in a run that tests I51 (late writes are not proposed). All front
+    /// ends restart a second later. Other runs are too short for the wait that I51 needs, and omit it.
+    pub late_index_ms: Option<u64>,
     /// The lifetime of its streams.
     pub streams: Lifetime,
     /// The number of the newest items, for which the writers compete.
@@ -86,6 +89,7 @@ pub(crate) fn generate(options: &mut SimOptions, scenario: DynamoDbScenario) {
     dynamodb.write_stalls = rng.pick(&[0, 0, 10_000]);
     dynamodb.changes = ChangeOptions {
         indexes,
+        late_index_ms: None,
         streams,
         active_items: rng.pick(&[1, 2, 4]),
         new_items: rng.pick(&[20_000, 100_000, 200_000]),
@@ -118,9 +122,11 @@ pub(crate) fn expose(options: &mut SimOptions, bug: InjectedBug) {
         | Bug::NoRetiredEntry
         | Bug::NoPageReread
         | Bug::IntentNonceNotNamed => (Lifetime::Always, Lifetime::Never),
-        Bug::NoWaitForLeases | Bug::NoCheckAfterWrite | Bug::NoChangeSkipsSettle => {
-            (Lifetime::Changing, Lifetime::Never)
-        }
+        Bug::NoWaitForLeases
+        | Bug::NoWaitForWrites
+        | Bug::WriteWithoutDeadline
+        | Bug::NoCheckAfterWrite
+        | Bug::NoChangeSkipsSettle => (Lifetime::Changing, Lifetime::Never),
         Bug::NoSearch
         | Bug::ConflictCountsAsPublished
         | Bug::WriteOverEvent
@@ -205,6 +211,20 @@ fn provoke(options: &mut SimOptions, bug: InjectedBug) {
             dynamodb.write_stalls = 100_000;
             dynamodb.stall_ms_max = 2_000;
             dynamodb.restarts = if bug == Bug::NoChangeSkipsSettle { 20_000 } else { 0 };
+        }
+        // The first write of an item arrives after the backfill, when its writer has stopped.
+        Bug::NoWaitForWrites | Bug::WriteWithoutDeadline => {
+            changes.late_index_ms = Some(1_000);
+            changes.new_items = 1_000_000;
+            changes.think_ms = 3_000;
+            dynamodb.clients = FIRST_WRITER + 12;
+            dynamodb.duration_ms = 20_000;
+            dynamodb.sweep_ms = 250;
+            dynamodb.stalls = 0;
+            dynamodb.write_stalls = 1_000_000;
+            dynamodb.stall_ms_max = 19_000;
+            // The revision of an absent item follows the purge horizon.
+            options.purge_tick_ms = 5_000;
         }
         // Trimming overtakes a publisher, or the published event of a writer that has stopped.
         Bug::NoTrimCheck
