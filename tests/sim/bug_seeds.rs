@@ -230,6 +230,8 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Version(VersionBug::KeepUploadOfRow), &[Checker::Versions], 5, 100),
     (SimBug::Version(VersionBug::IgnoreBucketFlag), &[Checker::Versions], 0, 100),
     (SimBug::Version(VersionBug::IgnoreVersionedHead), &[Checker::Versions], 12, 100),
+    (SimBug::Version(VersionBug::EnableWithoutWait), &[Checker::Versions], 0, 200),
+    (SimBug::Version(VersionBug::ReplaceWithoutDeadline), &[Checker::Versions], 0, 400),
     (SimBug::Version(VersionBug::EnableChangesGeneration), &[Checker::Versions], 0, 100),
     (SimBug::Version(VersionBug::SmallHeadLimit), &[Checker::Bounds], 0, 100),
     (SimBug::Version(VersionBug::TagsDropPending), &[Checker::Versions], 0, 100),
@@ -247,6 +249,9 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::FailOnOwnCopy), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::JoinRunningRound), &[Checker::Linearizability], 2, 60),
     (SimBug::Shard(InjectedBug::ExpireWithoutWrite), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::StartTtlByOwnClock), &[Checker::Linearizability], 1, 60),
+    (SimBug::Shard(InjectedBug::EndTtlByOwnClock), &[Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::ForwardWithoutDeadline), &[Checker::Consensus], 0, 60),
     (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 24, 600),
     (SimBug::Shard(InjectedBug::BallotBelowCut), &[Checker::Consensus, Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::VoteBeforeFsync), &[Checker::Durability], 1, 60),
@@ -299,6 +304,8 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::DynamoDb(DynamoDbBug::NoRetiredEntry), &[Checker::DynamoDbIndexes], 21, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoPageReread), &[Checker::DynamoDbItems, Checker::DynamoDbIndexes], 7, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoWaitForLeases), &[Checker::DynamoDbIndexes], 20, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoWaitForWrites), &[Checker::DynamoDbIndexes], 0, 60),
+    (SimBug::DynamoDb(DynamoDbBug::WriteWithoutDeadline), &[Checker::DynamoDbIndexes], 0, 60),
     (SimBug::DynamoDb(DynamoDbBug::NoCheckAfterWrite), &[Checker::DynamoDbIndexes], 1, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoChangeSkipsSettle), &[Checker::DynamoDbIndexes], 0, 200),
     (SimBug::DynamoDb(DynamoDbBug::NoSearch), &[Checker::DynamoDbStreams], 0, 100),
@@ -348,6 +355,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::BlindUpdateWithQuorum),
         "`i47_update_that_has_not_read_is_refused_if_a_quorum_is_reachable`: \
          such an update loses only the expiry of its record",
+    ),
+    (
+        SimBug::Shard(InjectedBug::TrustUnsampledClock),
+        "`i50_node_without_a_clock_sample_leaves_ttls_to_other_owners`: \
+         a simulated node has its clock samples from the start",
     ),
     (
         SimBug::Shard(InjectedBug::ReadIgnoresPromise),

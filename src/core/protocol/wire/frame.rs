@@ -86,6 +86,10 @@ flags! {
     /// Returns whether this reply to a `Read`, `PreRead`, `RangeDigest` or `Scan` is from an unchecked copy. The flag
     /// has the bit of one that only a `Hello` can have.
     FLAG_UNCHECKED_COPY = 128: is_from_unchecked_copy, as_from_unchecked_copy;
+
+    /// Returns whether this is the `Error` for an `Update` that arrived after its
+    /// [`receiver_deadline`](super::UpdateRequest::receiver_deadline). Its sender may have an outdated clock sample.
+    FLAG_LATE = 4096: reports_late_arrival, with_late_arrival;
 }
 /// The flags that a client must not set.
 const FLAGS_NODES_ONLY: u16 = FLAG_FORWARDED

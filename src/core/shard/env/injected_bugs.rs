@@ -181,6 +181,12 @@ pub enum InjectedBug {
     JoinRunningRound,
     /// Violates I16 (registers are linearizable): a coordinator hides an expired value instead of deleting it.
     ExpireWithoutWrite,
+    /// Violates I50 (one wrong clock shortens no lifetime): a TTL starts by the coordinator's clock.
+    StartTtlByOwnClock,
+    /// Violates I50 (one wrong clock shortens no lifetime): a value expires by the coordinator's clock.
+    EndTtlByOwnClock,
+    /// Violates I50 (one wrong clock shortens no lifetime): a node that has just started uses its own clock.
+    TrustUnsampledClock,
     /// Violates I16 (registers are linearizable): a round needs no majority in the pending replica sets.
     VoteCurrentSetOnly,
     /// Violates I16 (registers are linearizable): a range read returns a row that is not at rest.
@@ -279,6 +285,8 @@ pub enum InjectedBug {
     AlwaysAskProposer,
     /// Violates I24 (reads settle writes): a proposer that resumes after a pause proposes a write that has timed out.
     ProposeAfterDeadline,
+    /// Violates I51 (late writes are not proposed): the time budget of a forwarded write starts when it arrives.
+    ForwardWithoutDeadline,
     /// Violates I33 (the feed skips nothing): an owner does not log a write that it acknowledges but already has.
     OnlyChangesLogged,
     /// Violates I35 (rows keep their files): a replica unlinks a file before the batch that dropped it is fsynced.
