@@ -75,11 +75,19 @@ pub(crate) struct RequestKind {
     pub(crate) receipt_key: ReceiptKey,
     /// Whether a scan lists all tombstones.
     pub(crate) needs_tombstones: bool,
+    /// Whether a put keeps the expiry that its client has read.
+    pub(crate) keeps_expiry: bool,
 }
 
 impl From<Kind> for RequestKind {
     fn from(kind: Kind) -> Self {
-        Self { kind, attempt: Attempt::First, receipt_key: ReceiptKey::WriteId, needs_tombstones: false }
+        Self {
+            kind,
+            attempt: Attempt::First,
+            receipt_key: ReceiptKey::WriteId,
+            needs_tombstones: false,
+            keeps_expiry: false,
+        }
     }
 }
 
@@ -301,6 +309,7 @@ impl NodeConnection {
         let granted = budget.saturating_sub((budget / 10).min(GRACE));
         let header = Header::new(request_kind.kind, call.correlation(), budget_ms(granted), layout);
         let header = if request_kind.needs_tombstones { header } else { header.without_tombstones() };
+        let header = if request_kind.keeps_expiry { header.with_kept_expiry() } else { header };
         let frame = Frame::encode(request_kind.attempt.mark(header).with_receipt_key(request_kind.receipt_key), body);
         let class = StreamClass::for_size(frame.len());
         // Record the request first, because another thread may receive the reply at once.

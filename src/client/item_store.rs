@@ -238,6 +238,8 @@ impl TimedItemStore for ClientItemStore {
     /// reads and other work that the caller did to prepare the write.
     async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, ClientError> {
         self.require_writable(&request.address)?;
+        // A node of 0.5.0 could not decode the hash. Each update of this client has a new ID, so it needs none.
+        let request = PutRequest { changes_hash: None, ..request };
         let deadline = Instant::now() + self.next_timeout();
         let mut rounds = 0;
         loop {

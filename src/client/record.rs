@@ -104,7 +104,7 @@ impl<'a> Record<'a> {
     pub async fn get(self) -> Result<Option<Attributes>, ClientError> {
         self.address.table().require_ordinary("records")?;
         let read = ClientItemStore::new(self.shared, self.timeout).get(self.options.get(self.address)).await?;
-        Ok(if read.versions.is_empty() { None } else { Some(Attributes::read(&read.versions)?) })
+        Ok(Attributes::read_item(&read.versions, &read.token)?)
     }
 
     /// Applies the changes with a read-modify-write, retrying retryable failures until the timeout.

@@ -107,6 +107,8 @@ pub struct Put<'a> {
     write_id: Option<WriteId>,
     attempt: Attempt,
     ttl: Option<Ttl>,
+    /// Whether `ttl` is the expiry of an earlier read.
+    keeps_expiry: bool,
     preserved_time: Option<Hlc>,
     revision_floor: Option<Revision>,
     /// Whether the item may be in a `.cas` table of a data model.
@@ -129,6 +131,7 @@ impl<'a> Put<'a> {
             write_id: None,
             attempt: Attempt::First,
             ttl: None,
+            keeps_expiry: false,
             preserved_time: None,
             revision_floor: None,
             by_model: false,
@@ -231,28 +234,30 @@ impl<'a> Put<'a> {
     /// Sets the value's time to live, from 1 ms to ten years, measured by the coordinator's clock.
     ///
     /// Reads do not return expired values. A later put does not inherit the TTL; see [`Put::keep_expiry`].
-    pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = Some(Ttl::For(ttl));
-        self
+    pub const fn ttl(self, ttl: Duration) -> Self {
+        self.expiry(Ttl::For(ttl))
     }
 
     /// Keeps the expiry of the values in `read`, for a write that is derived from them: see [`Versions::expires_at`].
     /// A permanent item stays permanent, and an absent one gets the table's default TTL.
+    ///
+    /// If the write also has the context of `read`, it does not undo a concurrent touch.
     pub fn keep_expiry(mut self, read: &Versions) -> Self {
         self.ttl = (!read.is_absent()).then(|| read.expires_at().map_or(Ttl::Forever, Ttl::Until));
+        self.keeps_expiry = !read.is_absent();
         self
     }
 
     /// Sets the value's expiry in any of the forms of [`Put::ttl`], [`Put::expires_at`] and [`Put::no_expiry`].
     pub const fn expiry(mut self, ttl: Ttl) -> Self {
         self.ttl = Some(ttl);
+        self.keeps_expiry = false;
         self
     }
 
     /// Sets an absolute expiry time.
-    pub const fn expires_at(mut self, end: WallTime) -> Self {
-        self.ttl = Some(Ttl::Until(end));
-        self
+    pub const fn expires_at(self, end: WallTime) -> Self {
+        self.expiry(Ttl::Until(end))
     }
 
     /// Gives a restored value its original write timestamp ([`crate::Value::hlc`]). Attribute maps, wide-column cells
@@ -276,9 +281,8 @@ impl<'a> Put<'a> {
     }
 
     /// Keeps the value until it is replaced or deleted, even if the table has a default TTL.
-    pub const fn no_expiry(mut self) -> Self {
-        self.ttl = Some(Ttl::Forever);
-        self
+    pub const fn no_expiry(self) -> Self {
+        self.expiry(Ttl::Forever)
     }
 
     /// Sets the timeout for the request, including retries.
@@ -343,7 +347,8 @@ impl<'a> Put<'a> {
         let expires_at = request_expiry(self.ttl, || self.shared.clock.now())?;
         let write_id = self.write_id.unwrap_or_else(|| self.shared.next_write_id());
         let request = PutRequest::new(self.address, write_id, self.mode, self.consistency, self.value);
-        Ok(PutRequest { token: self.token, expires_at, preserved_time: self.preserved_time, ..request })
+        let Self { token, preserved_time, keeps_expiry, .. } = self;
+        Ok(PutRequest { token, expires_at, preserved_time, keeps_expiry, ..request })
     }
 }
 
@@ -361,7 +366,7 @@ pub(crate) async fn write(
     timeout: Duration,
 ) -> Result<PutReply, ClientError> {
     check_size(request)?;
-    let request_kind = RequestKind { attempt, ..Kind::Put.into() };
+    let request_kind = RequestKind { attempt, keeps_expiry: request.keeps_expiry, ..Kind::Put.into() };
     let mut retrying = RetryingRequest::new(shared, &request.address, request_kind, Some(request.write_id), timeout);
     retrying.run(request, Kind::PutReply, |body| Ok(PutReply::decode(body)?)).await
 }

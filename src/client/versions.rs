@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use quorate_model::expiry::kept_expiry;
+use quorate_model::records::DeletedAttributes;
 use quorate_model::{StampedValue, WriteStamp};
 use quorate_protocol::register::Revision;
 use quorate_protocol::types::{Expiry, Hlc, WallTime, WriteId};
@@ -147,6 +148,19 @@ impl Versions {
     pub fn expires_at(&self) -> Option<WallTime> {
         let kept = kept_expiry(self.values.iter().map(|value| value.expires_at));
         kept.time().filter(|_| kept != Expiry::EXPLICIT_NEVER)
+    }
+
+    /// Removes the attributes of a record that a concurrent delete has removed. Other values are unchanged.
+    ///
+    /// Only the context knows of such a delete, so call this before you copy or decode the values of a record.
+    #[must_use]
+    pub fn without_deleted_attributes(mut self) -> Self {
+        let deleted = DeletedAttributes::of(self.context.as_token());
+        if !deleted.is_empty() {
+            let remaining = |value: Value| Some(Value { bytes: deleted.remove_from((&value).into())?, ..value });
+            self.values = self.values.into_iter().filter_map(remaining).collect();
+        }
+        self
     }
 
     /// Returns whether the item has no live value.

@@ -82,6 +82,8 @@ def before_call(context, case, kwargs):
     # An attempt number needs a write ID, except in a batch.
     if "quorate-write-id" not in headers and case.path != "/v1/batch":
         headers.pop("quorate-attempt", None)
+    # A kept expiry needs the context and the expiry of a read.
+    headers.pop("quorate-keep-expiry", None)
     if is_addition:
         query.setdefault("add", 1)
         if "min" in query and "max" in query:

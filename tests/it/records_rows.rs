@@ -10,6 +10,7 @@ use futures_util::{StreamExt as _, stream};
 use quorate_client::{CellSelection, Client, ColumnFamily};
 use quorate_protocol::types::Address;
 
+use crate::support::backup::{Repository, Site};
 use crate::support::workload::{EAST, SIDES, WEST};
 use crate::support::{ClusterOptions, ProxiedCluster, ProxyPeer, TestCluster, address, runtime};
 use crate::{poll, wait_for};
@@ -343,4 +344,56 @@ fn more_concurrent_writers_than_the_sibling_limit_all_succeed() {
         assert_eq!(record.iter().count(), WRITERS);
         assert!(set.first_match().await.expect("the read succeeds").is_none());
     });
+}
+
+/// The delete has the context from before the update, as if the two had overlapped.
+#[test]
+#[ignore = "system"]
+fn i49_deleted_attributes_stay_deleted_in_reads_exports_and_backups() {
+    let site = Site::small();
+    let http = site.cluster.http(0);
+    let attributes = |site: &Site| site.run("record get ann").text();
+    site.run("record put ann email=ann@example.org");
+    let context = http.get("/v1/kv/default/ann").expect(200).context();
+    site.run("record set ann seen:=1");
+    http.request("DELETE", "/v1/kv/default/ann", &[("quorate-context", &context)], &[]).expect(200);
+    assert_eq!(attributes(&site).trim(), "seen:=1");
+    assert_eq!(http.get("/v1/record/default/ann").expect(200).json()["attributes"], serde_json::json!({"seen": 1}));
+
+    let repository = Repository::local();
+    site.create(&repository);
+    let restored = Site::small();
+    restored.restore(&repository, "latest");
+    assert_eq!(attributes(&restored).trim(), "seen:=1");
+
+    // The import adds its value as a sibling of a tombstone that has seen it.
+    site.run("export --output all.jsonl");
+    site.run("delete ann");
+    site.run("import all.jsonl --existing add");
+    assert_eq!(attributes(&site).trim(), "seen:=1");
+    site.run("record set ann page:=2");
+    assert_eq!(attributes(&site).trim(), "page:=2\nseen:=1");
+}
+
+#[test]
+#[ignore = "system"]
+fn i48_put_that_keeps_the_expiry_keeps_a_touch_that_followed_its_read() {
+    let site = Site::small();
+    let runtime = runtime();
+    let client = site.cluster.client(&runtime);
+    let http = site.cluster.http(0);
+    for is_http in [true, false] {
+        site.run("put k old --ttl never");
+        let read = runtime.block_on(client.get(address("default", "k")).send()).expect("the read succeeds");
+        site.run("touch k --ttl 1h");
+        if is_http {
+            let headers = [("quorate-context", &*read.context.to_string()), ("quorate-keep-expiry", "true")];
+            http.request("PUT", "/v1/kv/default/k?expires_at=never", &headers, b"new").expect(200);
+        } else {
+            let put = client.put(address("default", "k"), "new").context(&read.context).keep_expiry(&read);
+            runtime.block_on(put.send()).expect("the write succeeds");
+        }
+        let after = http.get("/v1/kv/default/k").expect(200);
+        assert!(after.body == b"new" && after.header("quorate-expires").is_some(), "over HTTP: {is_http}");
+    }
 }

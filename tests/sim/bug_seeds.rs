@@ -193,6 +193,12 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     // The data models.
     (SimBug::ScanOmitsDisputed, &[Checker::BlackBox], 0, 60),
     (SimBug::PatchAsOverwrite, &[Checker::Records], 0, 60),
+    (SimBug::Shard(InjectedBug::AnyUseIsRetry), &[Checker::Records], 0, 60),
+    (SimBug::Join(JoinBug::IgnoreLastTouch), &[Checker::Records], 0, 100),
+    (SimBug::Join(JoinBug::LastTouchUndoesPut), &[Checker::Records], 4, 100),
+    (SimBug::Shard(InjectedBug::DeleteForgetsReplaced), &[Checker::Records], 7, 100),
+    (SimBug::Join(JoinBug::HideLoneDelete), &[Checker::Records], 2, 100),
+    (SimBug::Join(JoinBug::PurgeDeleteWithSibling), &[Checker::Records], 1, 100),
     (SimBug::KeepRemovedValue, &[Checker::Sets], 0, 60),
     (SimBug::KeepDeletedCell, &[Checker::Rows], 0, 60),
     (SimBug::NewCellOnRetry, &[Checker::Rows], 2, 60),
@@ -308,6 +314,16 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::KeepActorOnMove),
         "`owner_uses_a_new_actor_after_a_move`: \
          a fallback must write one item for two owners in turn, which none of 4,000 seeds does",
+    ),
+    (
+        SimBug::Shard(InjectedBug::DeleteUntilOwnTime),
+        "`i49_delete_with_an_old_context_spares_later_writes`: \
+         simulated clients delete a record without a context, so an unseen update is concurrent and may lose",
+    ),
+    (
+        SimBug::Join(JoinBug::ExpireKeptValue),
+        "`i48_only_copy_of_an_update_outlives_its_expiry_until_the_horizon_passes_it`: \
+         a coordinator must be cut off between storing an update and sending it, just before the record's first touch",
     ),
     (
         SimBug::AcceptUnknownEpochs,

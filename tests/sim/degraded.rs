@@ -120,7 +120,7 @@ fn is_replicated(sim: &SimCluster, item: &ItemHistory) -> bool {
     let records = owners(sim, item).filter_map(|node| node.disk.stored(item.partition, item.key.as_bytes()));
     let copies: Vec<Siblings> = records.filter_map(|record| decode_verified(&item.address, record).ok()).collect();
     let has_quorum = |dot: Dot| copies.iter().filter(|copy| copy.knows(dot)).count() >= sim.current_write_quorum();
-    let mut touched = copies.iter().flat_map(Siblings::versions).filter(|version| version.lifetime.touch_count > 0);
+    let mut touched = copies.iter().flat_map(Siblings::versions).filter(|version| version.lifetime.is_touched());
     let has_touches = touched.all(|version| {
         let has_touch = |copy: &&Siblings| {
             copy.has_replaced(version.dot)

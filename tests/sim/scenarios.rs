@@ -82,6 +82,11 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             with_http_clients(options, &[Fault::Isolate, Fault::Freeze], 3);
             options.nemesis.clock_skew_ms_max = 60_000;
         }
+        SimBug::Join(JoinBug::IgnoreLastTouch) => with_touched_records(options, 4),
+        // The expiry of a put is checked only if no update overlaps it.
+        SimBug::Join(JoinBug::LastTouchUndoesPut) => with_touched_records(options, 1),
+        SimBug::Join(JoinBug::ExpireKeptValue) => with_expiring_records(options),
+        SimBug::Join(JoinBug::HideLoneDelete | JoinBug::PurgeDeleteWithSibling) => with_deleted_records(options),
         SimBug::Join(_) => with_touches(options),
         SimBug::NewCellOnRetry => with_http_model(options, Model::Column),
         SimBug::NewCallerOnRetry => with_http_model(options, Model::Object),
@@ -143,6 +148,8 @@ fn with_repeated_updates(options: &mut SimOptions) {
     let models = &mut options.load.models;
     models.clients = 5;
     models.removals = 500_000;
+    // These updates have no hash, so nodes could not refuse a reused ID.
+    models.reused_ids = 0;
     models.attempt_timeout_ms = 25;
 }
 
@@ -412,6 +419,11 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_http_clients(options, &[Fault::Partition], 5);
             with_strict_item_requests(options);
         }
+        InjectedBug::AnyUseIsRetry => {
+            with_model(options, Model::Record);
+            options.load.models.reused_ids = 200_000;
+        }
+        InjectedBug::DeleteForgetsReplaced => with_deleted_records(options),
         InjectedBug::PatchClosesReceipts => with_http_model(options, Model::Record),
         // Updates and replacements race at coordinators whose clocks differ.
         InjectedBug::StampBelowPreRead => {
@@ -463,6 +475,44 @@ fn touch_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         InjectedBug::StampRestoreAtArrival | InjectedBug::RestoreOverLiveVersions => options.load.restorers = 3,
         _ => purge_scenario(options, shard_bug),
     }
+}
+
+/// Configures three nodes that purge often, and strict clients that compete for one record.
+fn with_purged_records(options: &mut SimOptions, kinds: &[Fault]) {
+    with_purging(options, kinds);
+    add_clients(options);
+    options.remove_ordinary_clients();
+    let models = &mut options.load.models;
+    models.models = vec![Model::Record];
+    models.clients = 4;
+    models.sloppy = 0;
+    models.client_faults = 0;
+    models.reused_ids = 0;
+    models.burst_interval_ms = 1_000;
+}
+
+fn with_touched_records(options: &mut SimOptions, clients: u16) {
+    with_purged_records(options, &[]);
+    options.load.models.clients = clients;
+    options.load.models.removals = 400_000;
+    options.load.models.expiring = 300_000;
+}
+
+/// Configures records that expire on a node that has missed their touch.
+fn with_expiring_records(options: &mut SimOptions) {
+    with_purged_records(options, &[Fault::Isolate]);
+    options.network.loss = 100_000;
+    options.load.models.removals = 0;
+    options.load.models.expiring = 0;
+    options.load.models.short_lived = 1_000_000;
+}
+
+fn with_deleted_records(options: &mut SimOptions) {
+    with_purged_records(options, &[]);
+    options.network.loss = 50_000;
+    options.load.models.removals = 700_000;
+    options.load.models.expiring = 0;
+    options.load.models.short_lived = 0;
 }
 
 /// Configures three nodes with correct clocks that miss many touches of short-lived values.

@@ -72,10 +72,9 @@ pub(crate) fn format_item(item: &Siblings) -> String {
     let versions = item.versions().iter().map(|version| {
         let kind = if version.tombstone { "delete" } else { "value" };
         let expiry = version.lifetime.expires_at.time().map_or_default(|end| format!(" until {}", end.as_millis()));
-        let touches = if version.lifetime.touch_count == 0 {
-            String::new()
-        } else {
-            format!(" (touch {})", version.lifetime.touch_count)
+        let touches = match version.lifetime.is_touched() {
+            true => format!(" (touch {})", version.lifetime.touched_at.to_bits()),
+            false => String::new(),
         };
         format!("{kind} {} of {} at {}{expiry}{touches}", version.dot, version.origin.write_id, version.hlc.to_bits())
     });

@@ -16,7 +16,7 @@ use self::ParamType::{
 use crate::error::{ApiError, bad_input};
 use crate::path::find_invalid_escape;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
-use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
+use crate::response::{ATTEMPT, CONTEXT, KEEP_EXPIRY, WRITE_ID};
 use crate::target::{ESCAPED, TARGET};
 
 /// The name, description and type of a query parameter or header.
@@ -366,6 +366,12 @@ pub(crate) const WRITE_HEADERS: &[ParamSpec] = &[
         "The context from an earlier read. The write replaces the versions that the read returned, but no \
              later ones. Without a context, it replaces the versions that a quorum read finds. For a .cas table, it \
              has the effect of If-Match.",
+    ),
+    param(
+        KEEP_EXPIRY,
+        Bool,
+        "Only for a put: true if `expires_at` is the expiry that was read with the context. The put then does not \
+             undo a concurrent touch.",
     ),
     WRITE_ID_PARAM,
     ATTEMPT_PARAM,

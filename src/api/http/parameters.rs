@@ -18,7 +18,7 @@ use crate::error::{ApiError, bad_input};
 use crate::parameter_names::{QuerySpec, decode};
 use crate::path::parse_address;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
-use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
+use crate::response::{ATTEMPT, CONTEXT, KEEP_EXPIRY, WRITE_ID};
 use crate::routes::Route;
 
 /// The validated query parameters of a batch or a single-item request.
@@ -141,6 +141,9 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
     let is_write = !parts.method.is_safe();
     for name in parts.headers.keys() {
         let name = name.as_str();
+        if name == KEEP_EXPIRY {
+            keep_expiry_header(&parts.headers)?;
+        }
         let is_precondition = name == "if" || name.starts_with("if-");
         if !(is_precondition || is_write && [CONTEXT, WRITE_ID, ATTEMPT].contains(&name)) {
             continue;
@@ -200,6 +203,11 @@ pub(crate) fn parse_token(source: &str, text: &str) -> Result<Bytes, ApiError> {
         )));
     }
     CausalContext::token_from_text(text).map_err(|error| bad_input(error.to_string()))
+}
+
+/// Parses the `Quorate-Keep-Expiry` header, which is false by default.
+pub(crate) fn keep_expiry_header(headers: &HeaderMap) -> Result<bool, ApiError> {
+    single_header(headers, KEEP_EXPIRY)?.map_or(Ok(false), |text| parse_bool("Quorate-Keep-Expiry", text))
 }
 
 /// Parses the `Quorate-Write-Id` header, if present.

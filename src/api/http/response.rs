@@ -21,6 +21,9 @@ pub(crate) const WRITE_ID: &str = "quorate-write-id";
 /// The request header that numbers the attempts with one write ID, starting at 1.
 pub(crate) const ATTEMPT: &str = "quorate-attempt";
 
+/// The request header by which a put says that its expiry is the one that was read with its context.
+pub(crate) const KEEP_EXPIRY: &str = "quorate-keep-expiry";
+
 /// The response header that carries the revision of a linearizable item.
 pub(crate) const ETAG: &str = "etag";
 

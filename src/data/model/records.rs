@@ -22,11 +22,17 @@
 //!
 //! Replacing the entire record removes every older attribute.
 //!
+//! # Deletes
+//!
+//! An update that overlaps a delete has copied the deleted attributes. The tombstone therefore has the latest write
+//! time that the delete has seen, and a read returns that in its context. The merge drops the attributes up to that
+//! time, and the next update stores it as the time of a replacement: I49 (updates keep deletes).
+//!
 //! # Expiry
 //!
-//! An update keeps the latest expiry of the siblings that it has read. A sloppy update that cannot read the record
-//! cannot know its expiry, and says so with [`SEEN_UNKNOWN_EXPIRY`]. Its own expiry then counts only if it has no
-//! siblings.
+//! An update keeps the latest expiry of the siblings that it has read, and a concurrent touch changes that too. A
+//! sloppy update that cannot read the record cannot know its expiry, and says so with [`SEEN_UNKNOWN_EXPIRY`]. Its own
+//! expiry then counts only if it has no siblings.
 //!
 //! # Removals
 //!
@@ -48,8 +54,7 @@
 //! - If an old version is imported as a sibling of a record that has evicted markers, its attributes can count as
 //!   removed.
 //! - A removal applies only to attributes that its writer read. An attribute that is created concurrently survives.
-//! - If a record is deleted during an update, it survives as the update wrote it.
-//! - In a last-writer-wins table, one of two concurrent updates is lost.
+//! - In a last-writer-wins table, an update and a concurrent update or delete do not merge. The later one wins.
 //! - The attributes of an update that could not read the record outlive it, unless another update or a touch follows.
 
 use std::cmp::Reverse;
@@ -58,7 +63,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Buf, BufMut, Bytes};
 use quorate_protocol::types::limits::VECTOR_ENTRIES_MAX;
 use quorate_protocol::types::{ActorId, Hlc, WallTime};
-use quorate_protocol::version::{Dot, VectorEntry, VersionVector};
+use quorate_protocol::version::{CausalContext, Dot, VectorEntry, VersionVector};
 use quorate_protocol::wire::{Failure, FailureCode};
 use serde::{Serialize, Serializer};
 
@@ -289,24 +294,108 @@ fn drop_oldest_markers(attributes: &mut BTreeMap<&String, &AttributeState>) -> H
     markers.get(REMOVAL_MARKERS_MAX).map_or(Hlc::ZERO, |(Reverse(stamp), _)| stamp.hlc)
 }
 
+/// The attributes that the deletes of an item have removed, according to one read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeletedAttributes {
+    /// The write time of the latest deleted change, if there is one.
+    until: Option<Hlc>,
+}
+
+impl DeletedAttributes {
+    /// Returns the deletes that the read with this context token has found.
+    #[must_use]
+    pub fn of(token: &[u8]) -> Self {
+        Self { until: CausalContext::from_unverified_token(token).and_then(|context| context.times.deleted_until) }
+    }
+
+    /// Returns whether the read has found no delete.
+    #[must_use]
+    pub const fn is_empty(self) -> bool {
+        self.until.is_none()
+    }
+
+    /// Returns the bytes with which a value of that read can be stored without the item's tombstones, as in a backup.
+    ///
+    /// A record loses its deleted attributes, and the result is `None` if its own write was deleted too. Any other
+    /// value is unchanged.
+    #[must_use]
+    pub fn remove_from(self, value: StampedValue<'_>) -> Option<Bytes> {
+        let Some(record) = self.until.and_then(|_| Attributes::decode(value.stamp, value.value.clone())) else {
+            return Some(value.value.clone());
+        };
+        if self.includes(value.stamp, &record) {
+            return None;
+        }
+        let count = record.by_name.len();
+        let rest = Attributes::merge(&[record, self.to_record()]);
+        if rest.by_name.len() == count {
+            return Some(value.value.clone());
+        }
+        let seen = if rest.expiry.is_known { rest.latest_hlc() } else { SEEN_UNKNOWN_EXPIRY };
+        Some(RecordUpdate::default().encode(BTreeMap::new(), &rest, seen).expect("an empty update exceeds no limit"))
+    }
+
+    /// Returns whether the write with this `stamp`, which has stored `record`, is deleted entirely.
+    fn includes(self, stamp: WriteStamp, record: &Attributes) -> bool {
+        self.until.is_some_and(|until| stamp.hlc.max(record.latest_hlc()) <= until)
+    }
+
+    /// Returns an empty record that replaces all deleted changes in a merge.
+    fn to_record(self) -> Attributes {
+        let dot = Dot::new(ActorId::new(u64::MAX), u64::MAX);
+        let replaced_at = self.until.map(|hlc| WriteStamp { hlc, value_hash: u32::MAX, dot });
+        Attributes { replaced_at, ..Attributes::default() }
+    }
+}
+
 impl Attributes {
-    /// Decodes the sibling versions of an item and merges them into one map of named attributes.
+    /// Returns the record that a read has found, given its values and its context token. Returns `None` if there is
+    /// no value, or if a delete has removed all of them.
+    ///
+    /// # Errors
+    /// Returns [`RecordError::NotARecord`] if any version is not an encoded attribute map.
+    pub fn read_item<'a>(
+        versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>,
+        token: &[u8],
+    ) -> Result<Option<Self>, RecordError> {
+        let deleted = DeletedAttributes::of(token);
+        let mut records = Vec::new();
+        for version in versions.into_iter().map(Into::into) {
+            let record = Self::decode_version(version)?;
+            if !deleted.includes(version.stamp, &record) {
+                records.push(record);
+            }
+        }
+        if records.is_empty() {
+            return Ok(None);
+        }
+        records.push(deleted.to_record());
+        Ok(Some(Self::merge_siblings(&records)))
+    }
+
+    /// Decodes sibling versions and merges them into one map of named attributes. It knows of no delete, so use
+    /// [`Self::read_item`] for the result of a read.
     ///
     /// # Errors
     /// Returns [`RecordError::NotARecord`] if any version is not an encoded attribute map.
     pub fn read<'a>(versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Result<Self, RecordError> {
-        let decode = |StampedValue { stamp, expires_at, value }| {
-            let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
-            Ok(Self { expiry: VersionExpiry { time: expires_at.unwrap_or(NEVER), ..one.expiry }, ..one })
-        };
-        let versions: Vec<Self> = versions.into_iter().map(Into::into).map(decode).collect::<Result<_, _>>()?;
-        let mut all = Self::merge(&versions);
-        all.apply_evicted_removals(&versions);
+        let records: Result<Vec<_>, _> = versions.into_iter().map(Into::into).map(Self::decode_version).collect();
+        Ok(Self::merge_siblings(&records?))
+    }
+
+    fn decode_version(StampedValue { stamp, expires_at, value }: StampedValue<'_>) -> Result<Self, RecordError> {
+        let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
+        Ok(Self { expiry: VersionExpiry { time: expires_at.unwrap_or(NEVER), ..one.expiry }, ..one })
+    }
+
+    fn merge_siblings(versions: &[Self]) -> Self {
+        let mut all = Self::merge(versions);
+        all.apply_evicted_removals(versions);
         // A read that returns a write also returns the actor's earlier writes, or versions that replaced them.
         let live = versions.iter().flat_map(|version| version.by_name.values()).filter(|field| field.value.is_some());
         let read = live.map(|state| VectorEntry { dot: state.stamp.dot, stamp: VectorEntry::UNREPLACED });
         all.history.join(&read.collect());
-        Ok(all)
+        all
     }
 
     /// Removes each attribute that one of `versions` has removed, possibly without keeping the marker. Such a version

@@ -11,10 +11,11 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{Address, ConflictPolicy, Expiry, Strictness, TableName};
 use quorate_protocol::version::Version;
-use quorate_protocol::wire::{Failure, FailureCode, GetReply, RangeRequest, WriteMode};
+use quorate_protocol::wire::{Failure, FailureCode, GetReply, PutRequest, RangeRequest, WriteMode};
 
 use crate::expiry::kept_expiry;
 use crate::item_store::{ItemStore, ItemsPage, QuorumOptions, read_page};
+use crate::records::DeletedAttributes;
 use crate::registers::{self, RegisterStore, WriteError};
 
 /// The number of items of one page that are written concurrently.
@@ -199,8 +200,12 @@ pub async fn keep_latest<S: ItemStore>(store: &S, quorum: QuorumOptions, address
     let read = store.get(quorum.get(address.clone())).await?;
     // Unless the table is already last-writer-wins, the read has all siblings. Rank them as that policy does.
     let Some(latest) = read.versions.into_iter().max_by_key(Version::precedence) else { return Ok(()) };
-    let value = (latest.value, kept_expiry([latest.lifetime.expires_at.time()]));
-    store.put(quorum.put((address, store.new_write_id()), WriteMode::Put, value, read.token)).await.map(drop)
+    let (mode, value) = match DeletedAttributes::of(&read.token).remove_from((&latest).into()) {
+        Some(value) => (WriteMode::Put, (value, kept_expiry([latest.lifetime.expires_at.time()]))),
+        None => (WriteMode::Delete, (Bytes::new(), Expiry::NEVER)),
+    };
+    let request = quorum.put((address, store.new_write_id()), mode, value, read.token);
+    store.put(PutRequest { keeps_expiry: true, ..request }).await.map(drop)
 }
 
 #[cfg(test)]

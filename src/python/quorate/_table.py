@@ -183,11 +183,14 @@ class AsyncTable:
                 if value is None:
                     update = PreparedUpdate(address, item.context, None, {})
                 else:
-                    update = PreparedUpdate(address, item.context, to_bytes(value), expiry or _kept_expiry(item))
+                    kept = {} if expiry else _kept_expiry(item)
+                    update = PreparedUpdate(address, item.context, to_bytes(value), expiry or kept, bool(kept))
             # A resumed write may have taken effect, so it must not end in `Unavailable`.
             table = self if write_id else within_deadline()
             method = "DELETE" if update.value is None else "PUT"
             headers = {"Quorate-Context": update.context}
+            if update.keeps_expiry:
+                headers["Quorate-Keep-Expiry"] = "true"
             try:
                 await table._endpoint.write(method, path, write_id, update.value, headers, **update.expiry)
                 return update.value

@@ -139,6 +139,7 @@ class PreparedUpdate:
     context: str
     value: bytes | None
     expiry: Fields
+    keeps_expiry: bool = False
 
 
 def parse_revision(text: str | None) -> int | None:

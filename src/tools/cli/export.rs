@@ -281,6 +281,7 @@ async fn export(
                     stats.omits_dynamodb |= !read.is_absent();
                     continue;
                 }
+                let read = read.without_deleted_attributes();
                 out.write_items(&encode_lines(&address, &read)?)?;
                 stats.items += u64::from(!read.is_absent());
                 stats.with_siblings += u64::from(read.values.len() > 1);

@@ -6,6 +6,7 @@
 //!
 //! Times come from one monotonic clock, in any unit. A check takes up to cubic time, so keep the histories short.
 
+mod expiry;
 mod object;
 #[cfg(test)]
 mod tests;
@@ -28,6 +29,8 @@ pub enum Action {
     Patch(Changes),
     /// A delete of the entire record, row, column or object.
     Delete,
+    /// A touch of a record, which sets [`Call::expiry`].
+    Touch,
     /// A read of all fields.
     ReadFields(BTreeMap<usize, usize>),
     /// A write that adds a unique value to a list: a cell to a column, or a number to an item through `update`.
@@ -52,6 +55,8 @@ pub enum Action {
 pub struct Call {
     /// The arguments or the result.
     pub action: Action,
+    /// The expiry time that a write to a record sets, or that a read shows.
+    pub expiry: Option<u64>,
     /// The quorum that the call has reached. A sloppy write counts as strict if its reply lists a majority of owners.
     pub quorum: Quorum,
     /// A time before the first request.
@@ -66,7 +71,7 @@ impl Call {
     /// Creates a call that has not ended.
     #[must_use]
     pub fn new(action: Action, quorum: Quorum, began: u64) -> Self {
-        Self { action, quorum, began, ended: None, exceptions: Exceptions::default() }
+        Self { action, expiry: None, quorum, began, ended: None, exceptions: Exceptions::default() }
     }
 
     fn acknowledged_at(&self) -> Option<u64> {
@@ -116,7 +121,8 @@ impl Call {
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ended = self.ended.map_or_default(|ended| ended.to_string());
-        write!(f, "{:?} ({:?}, {}..{ended})", self.action, self.quorum, self.began)
+        let expiry = self.expiry.map_or_default(|expiry| format!(" until {expiry}"));
+        write!(f, "{:?}{expiry} ({:?}, {}..{ended})", self.action, self.quorum, self.began)
     }
 }
 
@@ -163,9 +169,9 @@ impl ModelHistory {
             let later = self.calls.iter().filter(|call| call.writes(field)).filter(is_later);
             later.map(Call::deadline).min().unwrap_or(NEVER)
         };
-        // A record that is deleted during an update survives as the update wrote it, with the values that it had read.
         let mut written_at = write.deadline();
-        for patch in self.calls.iter().filter(|call| matches!(call.action, Action::Patch(_))) {
+        // A delete need not see the duplicate of a repeated write, which a concurrent update can have copied.
+        for patch in self.patches().filter(|_| write.exceptions.is_repeated) {
             if !patch.writes(field)
                 && !read.precedes(patch)
                 && self.deletes().any(|delete| !delete.is_seen_by(patch) && !patch.precedes(delete))
@@ -262,6 +268,10 @@ impl ModelHistory {
     fn is_visible(&self, write: &Call, read: &Call) -> bool {
         let has_converged = self.converged_at.is_some_and(|time| time <= read.began);
         write.precedes(read) || write.acknowledged_at().is_some() && has_converged
+    }
+
+    fn patches(&self) -> impl Iterator<Item = &Call> {
+        self.calls.iter().filter(|call| matches!(call.action, Action::Patch(_)))
     }
 
     fn deletes(&self) -> impl Iterator<Item = &Call> {

@@ -1,4 +1,4 @@
-use super::Action::{Append, Create, Delete, Hold, Patch, ReadFields, ReadList, Refused};
+use super::Action::{Append, Create, Delete, Hold, Patch, ReadFields, ReadList, Refused, Touch};
 use super::*;
 use crate::Exception;
 
@@ -27,11 +27,30 @@ fn field_shows_its_last_write_unless_that_failed() {
 }
 
 #[test]
-fn deleted_attribute_survives_only_through_a_concurrent_update() {
+fn concurrent_update_brings_back_only_the_duplicate_of_a_deleted_write() {
     let mut history = sequence(&[set(0, 1), Delete, set(1, 2), ReadFields([(0, 1), (1, 2)].into())]);
     assert!(history.check_fields().is_err());
     history.calls[2].began = history.calls[1].began;
+    assert!(history.check_fields().is_err());
+    history.calls[0].exceptions.insert(Exception::Repeated);
     history.check_fields().unwrap();
+}
+
+#[test]
+fn record_has_the_expiry_of_its_last_put_or_touch() {
+    let put = Action::Write([(0, Some(1))].into());
+    let check = |first: &Action, second: &Action, shown, update_began| {
+        let mut history =
+            sequence(&[put.clone(), first.clone(), second.clone(), set(1, 2), ReadFields([(1, 2)].into())]);
+        for (call, expiry) in [(0, 100), (1, 200), (2, 300), (4, shown)] {
+            history.calls[call].expiry = Some(expiry);
+        }
+        history.calls[3].began = update_began;
+        history.check_expiry().is_ok()
+    };
+    assert_eq!([100, 200, 300, 400].map(|shown| check(&put, &Touch, shown, 30)), [false, false, true, false]);
+    assert_eq!([100, 200, 300].map(|shown| check(&Touch, &put, shown, 40)), [false, false, true]);
+    assert_eq!([100, 200, 300].map(|shown| check(&Touch, &put, shown, 30)), [false, true, true]);
 }
 
 #[test]

@@ -11,8 +11,7 @@ use quorate_pki::{Credentials, ExpectedNode, Role};
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::FRAME_BYTES_MAX;
-use quorate_protocol::types::{Address, BootGeneration, Consistency, DiskId, Expiry, NodeId, WriteId};
-use quorate_protocol::version::checksum;
+use quorate_protocol::types::{Address, BootGeneration, Consistency, DiskId, NodeId, WriteId};
 use quorate_protocol::wire::{
     Failure, Frame, FrameDecoder, Header, Hello, Kind, PROTOCOL_VERSION, PutRequest, WriteMode, decode_control,
     encode_control,
@@ -59,17 +58,7 @@ pub(crate) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Fra
 
 /// Returns an unconditional put without a context or an expiry.
 pub(crate) fn put_request(address: Address, write_id: WriteId, value: Bytes, consistency: Consistency) -> PutRequest {
-    PutRequest {
-        checksum: checksum(&address, write_id, false, &value),
-        address,
-        write_id,
-        mode: WriteMode::Put,
-        consistency,
-        token: Bytes::new(),
-        value,
-        expires_at: Expiry::NEVER,
-        preserved_time: None,
-    }
+    PutRequest::new(address, write_id, WriteMode::Put, consistency, value)
 }
 
 /// Returns the failure in `reply` if it is an error frame.

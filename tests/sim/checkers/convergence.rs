@@ -18,6 +18,7 @@ use crate::event::MS;
 use crate::node::{SimNode, owners_of, shard_of};
 use crate::options::CLOCK_SKEW_MS_MAX_WITH_TTL;
 use crate::report::SimStats;
+use crate::workload::models::MODEL_TABLE;
 
 /// The time within which replicas must converge after all faults are healed. It allows for a few rounds of the longest
 /// backoff and for the throttled scrub.
@@ -260,9 +261,9 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
     sim.report_violation(Checker::Termination, message);
 }
 
-/// Returns whether a value of the DynamoDB API was to be deleted soon after the faults. Unlike other values, its
-/// transaction records, receipts and retired entries have long TTLs, and exist under any clock skew. An expired value
-/// is kept for as long as the tolerated skew.
+/// Returns whether a record or a value of the DynamoDB API was to be deleted soon after the faults. Unlike other
+/// values, they have long TTLs, and those of DynamoDB exist under any clock skew. An expired value is kept for as long
+/// as the tolerated skew.
 fn is_due(sim: &SimCluster, end: WallTime) -> bool {
     sim.options.nemesis.clock_skew_ms_max <= CLOCK_SKEW_MS_MAX_WITH_TTL
         && end.as_millis() < sim.required_horizon.wall_time().as_millis() + 15_000
@@ -285,7 +286,10 @@ fn unexpired_value(sim: &SimCluster) -> Option<String> {
             let node = &sim.nodes[usize::from(*owner)];
             let record = node.disk.stored(item.partition, item.key.as_bytes())?;
             let end = decode_verified(&item.address, record).ok()?.due_times().expiry?;
-            if TableOwner::of(item.address.table().as_bytes()) == TableOwner::DynamoDb && !is_due(sim, end) {
+            let table = item.address.table();
+            let has_long_ttls =
+                TableOwner::of(table.as_bytes()) == TableOwner::DynamoDb || table.as_str() == MODEL_TABLE;
+            if has_long_ttls && !is_due(sim, end) {
                 return None;
             }
             let remaining_ms = i128::from(end.as_millis()) - i128::from(sim.wall_clock());

@@ -57,8 +57,9 @@ pub(crate) fn check_commit(
     let item = &mut sim.oracle.items[at];
     attempts::check_no_duplicate(item, node_idx, &after)?;
     let cuts = if is_fenced { Hlc::ZERO } else { sim.purge.horizon }..=sim.purge.cut;
-    for version in after.versions().iter().filter(|version| version.lifetime.touch_count > 0) {
-        item.record_touch(version, &cuts).map_err(|reason| {
+    for version in after.versions().iter().filter(|version| version.lifetime.is_touched()) {
+        let previous = before.as_ref().and_then(|before| before.version(version.dot));
+        item.record_touch(version, previous, &cuts).map_err(|reason| {
             let Version { dot, lifetime: Lifetime { expires_at, .. }, .. } = version;
             let message = format!("n{} gave {dot} of {:?} {expires_at:?}, but {reason}", node_idx + 1, item.address);
             Violation::new(Checker::Deletes, message)

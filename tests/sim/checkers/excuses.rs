@@ -68,6 +68,10 @@ pub(crate) enum WriteKind {
     LastWriterWins,
     /// It is an update of a record, so timestamps order it among the other updates.
     RecordUpdate,
+    /// It is a delete of a record, so the timestamps that it has seen order it among the updates.
+    RecordDelete,
+    /// It is a touch of a record, which creates no version.
+    Touch,
     /// It replaces the cell of a column with one version.
     OnlyCell,
     /// It adds a cell to a column with several versions, at the time in its ID.
@@ -113,10 +117,14 @@ impl Excuse {
         let earliest = id_time.map(|time| time.min(write.began.saturating_sub(node_error)));
         let ordered_from = earliest.map(|time| Exception::OrderedFrom(time.saturating_sub(node_error)));
         let grants = match self {
+            Self::RepeatedEffect if write.kind == WriteKind::Touch => {
+                vec![(write.is_repeated || was_forwarded(sim, write.write_id)).then_some(Exception::Repeated)]
+            }
             Self::RepeatedEffect => vec![has_duplicates.then_some(Exception::Repeated)],
             Self::UncheckedWrite => vec![(is_sloppy && may_be_unchecked).then_some(Exception::Unchecked)],
             Self::NodeClock => {
-                let is_stamped = matches!(write.kind, WriteKind::LastWriterWins | WriteKind::RecordUpdate);
+                let is_stamped =
+                    matches!(write.kind, WriteKind::LastWriterWins | WriteKind::RecordUpdate | WriteKind::RecordDelete);
                 let acked = write.acked.filter(|_| has_duplicates && is_stamped);
                 vec![acked.map(|acked| Exception::OrderedUntil(acked + 2 * node_error))]
             }

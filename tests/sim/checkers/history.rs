@@ -67,8 +67,10 @@ pub(crate) struct ObservedVersion {
     pub(crate) replaceable: bool,
     /// The expiry with which the version was written.
     pub(crate) expires_at: Expiry,
-    /// The touch counts and expiries that touches have given it in any copy.
-    pub(crate) touches: BTreeSet<(u64, Expiry)>,
+    /// Whether the write has kept an earlier expiry, so that touches can change it without having read it.
+    keeps_expiry: bool,
+    /// The timestamps and expiries that touches have given it in any copy.
+    pub(crate) touches: BTreeSet<(Hlc, Expiry)>,
     pub(crate) fingerprint: RequestFingerprint,
     pub(crate) checksum: u64,
     pub(crate) context: WriteContext,
@@ -84,9 +86,9 @@ pub(crate) struct ObservedVersion {
 }
 
 impl ObservedVersion {
-    /// Returns every touch count and expiry that the version has had in any copy.
-    pub(crate) fn expiries(&self) -> impl Iterator<Item = (u64, Expiry)> {
-        self.touches.iter().copied().chain([(0, self.expires_at)])
+    /// Returns every expiry that the version has had in any copy, with the timestamp of its touch.
+    pub(crate) fn expiries(&self) -> impl Iterator<Item = (Hlc, Expiry)> {
+        self.touches.iter().copied().chain([(Hlc::ZERO, self.expires_at)])
     }
 
     /// Returns whether some copy has expired by `now`. The black-box checker decides which copies a read may use.
@@ -171,6 +173,7 @@ impl ItemHistory {
             is_lww,
             replaceable: version.conflicts.replaceable,
             expires_at: version.lifetime.expires_at,
+            keeps_expiry: version.lifetime.kept_since.is_some(),
             touches: BTreeSet::new(),
             fingerprint: version.fingerprint(),
             checksum: version.origin.checksum,
@@ -183,27 +186,32 @@ impl ItemHistory {
     }
 
     /// Checks and records the expiry of a known version that has been touched. `cuts` contains the cut of the node that
-    /// stores it.
-    pub(crate) fn record_touch(&mut self, version: &Version, cuts: &RangeInclusive<Hlc>) -> Result<(), &'static str> {
+    /// stores it, and `before` is that node's previous copy of the version.
+    pub(crate) fn record_touch(
+        &mut self,
+        version: &Version,
+        before: Option<&Version>,
+        cuts: &RangeInclusive<Hlc>,
+    ) -> Result<(), &'static str> {
         let observed = &mut self.versions[self.index_by_dot[&version.dot]];
-        if !observed.touches.insert((version.lifetime.touch_count, version.lifetime.expires_at)) {
+        if !observed.touches.insert((version.lifetime.touched_at, version.lifetime.expires_at)) {
             return Ok(());
         }
         observed.end = observed.end.min(end_of(version));
         let stamp = |expiry: Expiry| expiry.time().map_or(Hlc::MAX, Hlc::at);
         let new = stamp(version.lifetime.expires_at);
+        let predecessors = before.map_or(Hlc::ZERO, |before| before.lifetime.touched_at)..version.lifetime.touched_at;
+        let was_live =
+            |(touched_at, old): (Hlc, Expiry)| predecessors.contains(&touched_at) && stamp(old) >= *cuts.start();
         let may_be_raised = new <= *cuts.end() && self.requested_expiries.iter().any(|expiry| stamp(*expiry) < new);
         if !may_be_raised && !self.requested_expiries.contains(&version.lifetime.expires_at) {
             Err("no client has asked for that expiry")
         } else if new < *cuts.start() {
             Err("that is below the purge horizon")
-        } else if observed
-            .expiries()
-            .any(|(count, old)| count + 1 == version.lifetime.touch_count && stamp(old) >= *cuts.start())
-        {
+        } else if observed.keeps_expiry || observed.expiries().any(was_live) {
             Ok(())
         } else {
-            Err("no copy with the previous touch count was live at the purge horizon")
+            Err("no copy that the touch can have read was live at the purge horizon")
         }
     }
 

@@ -3,12 +3,14 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use quorate_history::models::ModelHistory;
-use quorate_protocol::types::Address;
+use quorate_history::models::{Action, Call, ModelHistory};
+use quorate_protocol::types::{Address, WriteId};
 
 use super::black_box::is_within_tolerance;
 use super::excuses::{ClientWrite, Excuse};
+use super::history::ObservedVersion;
 use crate::cluster::SimCluster;
+use crate::node::WALL_START_MS;
 use crate::workload::models::options::Model;
 
 /// The number of versions that [`Model::Column`] keeps.
@@ -24,11 +26,20 @@ pub(crate) struct ModelKey {
     pub(crate) writes: RefCell<BTreeMap<usize, ClientWrite>>,
     /// Whether clients leave the key alone, so that no write hides the effect of a late attempt.
     pub(crate) is_retired: Cell<bool>,
+    /// Whether the first call gives the record a TTL that ends during the run, unless a touch extends it.
+    pub(crate) is_short_lived: Cell<bool>,
 }
 
 impl ModelKey {
     pub(crate) fn new(model: Model, address: Address) -> Self {
-        Self { model, address, history: RefCell::default(), writes: RefCell::default(), is_retired: Cell::new(false) }
+        Self {
+            model,
+            address,
+            history: RefCell::default(),
+            writes: RefCell::default(),
+            is_retired: Cell::new(false),
+            is_short_lived: Cell::new(false),
+        }
     }
 
     pub(crate) fn call_count(&self) -> usize {
@@ -41,6 +52,10 @@ impl ModelKey {
         sim.stats.model_histories += 1;
         sim.stats.model_histories_cut_short += u64::from(!is_within_tolerance(sim));
         sim.stats.model_calls[self.model as usize] += history.calls.iter().filter_map(|call| call.ended).count() as u64;
+        self.ignore_idle_touches(sim, &mut history);
+        if self.is_short_lived.get() {
+            self.ignore_reads_after_expiry(sim, &mut history);
+        }
         let Err(mut message) = self.verdict(&history) else { return };
         for &excuse in Excuse::allowed(sim) {
             self.grant(sim, excuse, &mut history);
@@ -59,9 +74,49 @@ impl ModelKey {
         }
     }
 
+    /// Returns the versions that nodes have stored for the item of a call, with the write ID of that call.
+    fn stored_versions<'a>(&self, sim: &'a SimCluster, call: usize) -> Option<(WriteId, &'a [ObservedVersion])> {
+        let write_id = self.writes.borrow().get(&call)?.write_id;
+        Some((write_id, &sim.oracle.items[sim.oracle.writes.get(&write_id)?.item].versions))
+    }
+
+    /// Removes the failed touches that have changed no copy. Each would excuse the loss of other touches.
+    fn ignore_idle_touches(&self, sim: &SimCluster, history: &mut ModelHistory) {
+        let is_failed_touch = |(_, call): &(usize, &mut Call)| call.action == Action::Touch && call.ended.is_none();
+        for (index, call) in history.calls.iter_mut().enumerate().filter(is_failed_touch) {
+            let versions = self.stored_versions(sim, index).map_or(&[][..], |(_, versions)| versions);
+            let mut expiries = versions.iter().flat_map(ObservedVersion::expiries);
+            if expiries.all(|(_, expiry)| Some(expiry.as_millis()) != call.expiry) {
+                call.action = Action::Refused(index);
+            }
+        }
+    }
+
+    /// Removes the reads that may have found the record expired, unless a touch has extended it in time.
+    fn ignore_reads_after_expiry(&self, sim: &SimCluster, history: &mut ModelHistory) {
+        let put = history.calls[0].clone();
+        let ahead_ms = sim.clock_range().latest.as_millis() - sim.wall_clock();
+        let expiry_ms = put.expiry.expect("a short-lived record starts with a TTL") - WALL_START_MS.cast_unsigned();
+        let ends_in_time = |call: &Call| call.ended.is_some_and(|ended| ended / 1_000 + ahead_ms < expiry_ms);
+        // A touch can miss the duplicate of a put.
+        let has_one_dot = self.stored_versions(sim, 0).is_some_and(|(write_id, versions)| {
+            versions.iter().filter(|version| version.write_id == write_id).count() == 1
+        });
+        let extends = |call: &Call| call.action == Action::Touch && put.precedes(call) && ends_in_time(call);
+        if has_one_dot && history.calls.iter().any(extends) {
+            return;
+        }
+        for (index, call) in history.calls.iter_mut().enumerate() {
+            if matches!(call.action, Action::ReadFields(_)) && !ends_in_time(call) {
+                call.action = Action::Refused(index);
+            }
+        }
+    }
+
     fn verdict(&self, history: &ModelHistory) -> Result<(), String> {
         match self.model {
-            Model::Record | Model::Set | Model::Row => history.check_fields(),
+            Model::Record => history.check_fields().and_then(|()| history.check_expiry()),
+            Model::Set | Model::Row => history.check_fields(),
             Model::Column => history.check_column(COLUMN_VERSIONS.into()),
             Model::Update => history.check_updates(),
             Model::Lock => history.check_lock(),

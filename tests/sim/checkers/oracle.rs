@@ -249,7 +249,7 @@ impl Oracle {
     }
 
     /// Accepts the loss of an item's versions if a faulty client has stored two writes under one ID. The second can be
-    /// dropped as a duplicate after it has replaced all others. The data models retry whole calls, but reuse no IDs.
+    /// dropped as a duplicate after it has replaced all others. The data models reuse only IDs that nodes must refuse.
     fn excuse_reused_id(&self, item: &ItemHistory, message: String) -> Result<(), String> {
         let is_reused = |version: &ObservedVersion| {
             item.versions.iter().any(|other| other.write_id == version.write_id && other.checksum != version.checksum)
@@ -387,7 +387,9 @@ impl Oracle {
         let is_earlier = |of: &ObservedVersion| latest > Some((of.hlc, of.dot));
         let has_earlier_dot = |of: &ObservedVersion| {
             item.versions.iter().any(|duplicate| {
-                (duplicate.write_id, duplicate.fingerprint) == (of.write_id, of.fingerprint) && is_earlier(duplicate)
+                duplicate.write_id == of.write_id
+                    && duplicate.fingerprint.is_same_put(of.fingerprint)
+                    && is_earlier(duplicate)
             })
         };
         let hidden = |observed: &&ObservedVersion| context.vector.covers(observed.dot) && has_earlier_dot(observed);
@@ -491,7 +493,7 @@ impl Oracle {
                 && observed.checksum == version.origin.checksum
                 && observed.hlc == version.hlc
                 && observed.tombstone == is_delete(version)
-                && (observed.expires_at == version.lifetime.expires_at || version.lifetime.touch_count > 0);
+                && (observed.expires_at == version.lifetime.expires_at || version.lifetime.is_touched());
             if same && version.has_valid_checksum(&item.address) {
                 return Ok(());
             }
@@ -591,11 +593,13 @@ impl WriteHistory {
     }
 
     fn matching(&self, version: &Version) -> impl Iterator<Item = &SentWrite> {
-        self.sent.iter().filter(|sent| {
+        // The last touch applies to a kept expiry before the version is first stored.
+        let is_kept_and_touched = version.lifetime.kept_since.is_some() && version.lifetime.is_touched();
+        self.sent.iter().filter(move |sent| {
             sent.mode.is_delete() == is_delete(version)
                 && sent.checksum == version.origin.checksum
                 && sent.context.fingerprint() == version.origin.context_hash
-                && sent.expires_at == version.lifetime.expires_at
+                && (sent.expires_at == version.lifetime.expires_at || is_kept_and_touched)
         })
     }
 }

@@ -329,15 +329,21 @@ impl SimItemStore {
             ItemRequest::Get(GetRequest { address, consistency }) => {
                 OperationKind::Get { item: item_index(sim, &address), r: consistency.required }
             }
-            ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }, _) => {
-                let item = item_index(sim, &address);
+            ItemRequest::Put(put, _) => {
+                let item = item_index(sim, &put.address);
                 // The checkers need the expiry time in advance, so the simulated client resolves a TTL.
-                let expires_at = match expires_at {
+                let expires_at = match put.expires_at {
                     // No simulated table has a default TTL, so this is what the coordinator stores.
                     Expiry::EXPLICIT_NEVER => Expiry::NEVER,
                     other => other.resolve(WallTime::from_millis(sim.wall_clock())),
                 };
-                requests::new_write(sim, item, mode, write_id, token, value, expires_at)
+                let mut write =
+                    requests::new_write(sim, item, put.mode, put.write_id, put.token, put.value, expires_at);
+                if let OperationKind::Put { keeps_expiry, changes_hash, .. } = &mut write {
+                    *keeps_expiry = put.keeps_expiry;
+                    *changes_hash = put.changes_hash;
+                }
+                write
             }
             // The checkers identify versions by their values.
             ItemRequest::Range(range) => requests::new_range(sim, RangeRequest { without_values: false, ..range }),

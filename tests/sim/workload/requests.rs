@@ -235,6 +235,9 @@ pub(crate) fn new_write(
     value: Bytes,
     expires_at: Expiry,
 ) -> OperationKind {
+    if mode == WriteMode::Touch {
+        sim.oracle.items[item].requested_expiries.insert(super::touches::stored_expiry(expires_at));
+    }
     let address = &sim.oracle.items[item].address;
     let sum = checksum(address, write_id, mode.is_delete(), &value);
     let context = decode_token(sim, item, &token);
@@ -254,7 +257,17 @@ pub(crate) fn new_write(
         visible: sim.oracle.items[item].required.clone(),
         is_strict_overwrite: false,
     });
-    OperationKind::Put { item, mode, write_id, token, value, checksum: sum, expires_at }
+    OperationKind::Put {
+        item,
+        mode,
+        write_id,
+        token,
+        value,
+        checksum: sum,
+        expires_at,
+        keeps_expiry: false,
+        changes_hash: None,
+    }
 }
 
 /// Chooses the deduplication ID for a simulated client's write. The ID is normally new. If the client's previous write
@@ -375,12 +388,20 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     let (kind, body) = encode_request(sim, &op_kind, attempt, strictness);
     let header = Header::new(kind, id, budget, sim.nodes[0].view.layout.id());
     let header = if id.is_multiple_of(2) { header.without_tombstones() } else { header };
+    let header = op_kind.mark(header);
     let header = if is_repeat { header.as_repeat() } else { header };
     let bytes = Frame::new(header, body.into()).to_bytes();
     let latency = sim.workload.rng.between(20_000, CLIENT_LATENCY_NS_MAX);
     let timeout = u64::from(budget) * MS + TIMEOUT_SLACK_NS;
     sim.events.push(sim.now + latency, SimEvent::Request { node, operation: id, attempt, bytes });
     sim.events.push(sim.now + latency + timeout, SimEvent::Timeout { operation: id, attempt });
+}
+
+impl OperationKind {
+    /// Sets the flags that belong to the operation's request.
+    const fn mark(&self, header: Header) -> Header {
+        if matches!(self, Self::Put { keeps_expiry: true, .. }) { header.with_kept_expiry() } else { header }
+    }
 }
 
 /// Encodes one attempt of an operation and returns the frame kind and body.
@@ -393,7 +414,17 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
             GetRequest { address, consistency: Consistency { required: *r, strictness } }.encode(&mut body);
             Kind::Get
         }
-        OperationKind::Put { item, mode, write_id, token, value, checksum: sum, expires_at } => {
+        OperationKind::Put {
+            item,
+            mode,
+            write_id,
+            token,
+            value,
+            checksum: sum,
+            expires_at,
+            keeps_expiry: _,
+            changes_hash,
+        } => {
             let address = sim.oracle.items[*item].address.clone();
             let (mut write_id, mut sum) = (*write_id, *sum);
             if attempt > 1 && sim.options.bug == Some(SimBug::NewIdOnRetry) {
@@ -412,6 +443,8 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
                 value,
                 expires_at: *expires_at,
                 preserved_time: None,
+                keeps_expiry: false,
+                changes_hash: *changes_hash,
             }
             .encode(&mut body);
             Kind::Put
@@ -437,7 +470,7 @@ pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
     }
     let (kind, body) = encode_request(sim, &operation.kind, 1, operation.strictness);
     let header = Header::new(kind, id, operation.budget_ms, sim.nodes[0].view.layout.id()).as_repeat();
-    let bytes = Frame::new(header, body.into()).to_bytes();
+    let bytes = Frame::new(operation.kind.mark(header), body.into()).to_bytes();
     let node = random_node(sim);
     let after = sim.workload.rng.between(1, LATE_RETRY_MS_MAX) * MS;
     sim.events.push(sim.now + after, SimEvent::Request { node, operation: id, attempt: LATE_ATTEMPT, bytes });

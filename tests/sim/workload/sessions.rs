@@ -131,6 +131,8 @@ pub(crate) enum OperationKind {
         value: Bytes,
         checksum: u64,
         expires_at: Expiry,
+        keeps_expiry: bool,
+        changes_hash: Option<u64>,
     },
     Scan {
         partition: PartitionId,

@@ -40,7 +40,6 @@ pub(super) fn new_touch(sim: &mut SimCluster, session_idx: usize, item: usize) -
         _ => at(sim.wall_clock() + ttl_ms),
     };
     let write_id = new_write_id(sim, session_idx);
-    sim.oracle.items[item].requested_expiries.insert(stored_expiry(expires_at));
     new_write(sim, item, WriteMode::Touch, write_id, Bytes::new(), Bytes::new(), expires_at)
 }
 

@@ -132,7 +132,7 @@ fn value_elements(reply: &GetReply, inspection: &Inspection, now: WallTime) -> V
         ValueCard {
             title: reply.revision().map_or_else(|| version.dot.to_string(), |revision| format!("revision {revision}")),
             detail: format!("{size} {}, written {age}{holders}", kind(version, now)),
-            preview: record_preview(std::slice::from_ref(version), limit)
+            preview: record_preview(std::slice::from_ref(version), &[], limit)
                 .unwrap_or_else(|| Preview::new(&version.value, limit)),
         }
     };
@@ -146,19 +146,19 @@ fn value_elements(reply: &GetReply, inspection: &Inspection, now: WallTime) -> V
             .push(Element::note("These versions were written concurrently. A write that has read them replaces them."));
         let title = "merged".to_owned();
         let detail = "the record that clients read".to_owned();
-        cards.extend(record_preview(versions, limit).map(|preview| ValueCard { title, detail, preview }));
+        cards.extend(record_preview(versions, &reply.token, limit).map(|preview| ValueCard { title, detail, preview }));
     }
     elements.push(Element::Values(cards));
     elements
 }
 
 /// Returns the merged attributes as JSON, or `None` if a version is not a record.
-fn record_json(versions: &[Version]) -> Option<Bytes> {
-    Some(serde_json::to_vec(&Attributes::read(versions).ok()?).ok()?.into())
+fn record_json(versions: &[Version], token: &[u8]) -> Option<Bytes> {
+    Some(serde_json::to_vec(&Attributes::read_item(versions, token).ok()?.unwrap_or_default()).ok()?.into())
 }
 
-fn record_preview(versions: &[Version], limit: usize) -> Option<Preview> {
-    Some(Preview { format: "record", ..Preview::new(&record_json(versions)?, limit) })
+fn record_preview(versions: &[Version], token: &[u8], limit: usize) -> Option<Preview> {
+    Some(Preview { format: "record", ..Preview::new(&record_json(versions, token)?, limit) })
 }
 
 fn replica_elements(roster: &Roster, address: &Address, inspection: &Inspection, now: WallTime) -> Vec<Element> {
@@ -245,7 +245,7 @@ pub(super) fn item_rows(items: &[ScanItem]) -> (&'static str, Vec<TableColumn>, 
         );
     }
     let rows = items.iter().map(|ScanItem { address, item }| {
-        let value = match (record_json(&item.versions), item.versions.as_slice()) {
+        let value = match (record_json(&item.versions, &item.token), item.versions.as_slice()) {
             (Some(json), _) => Cell::data(json),
             (None, [version]) => Cell::data(&version.value),
             (None, siblings) => Cell::new(format!("{} siblings", siblings.len())).with_class("badge warn"),

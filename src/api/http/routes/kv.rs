@@ -29,7 +29,7 @@ use super::{Route, register, touch};
 use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, bad_input};
 use crate::parameter_names::{DELETE, READ, WRITE};
-use crate::parameters::{QueryParams, attempt_header, context_header, wants_json, write_id_header};
+use crate::parameters::{QueryParams, attempt_header, context_header, keep_expiry_header, wants_json, write_id_header};
 use crate::response::WRITE_ID;
 use crate::state::AppState;
 use crate::{path, reply};
@@ -90,10 +90,14 @@ async fn write_with_id(
     let token = context_header(&parts.headers)?;
     let mode = write_mode(is_delete, token.is_empty(), parameters.sibling)?;
     let expires_at = expiry_from_ttl(state, is_delete, parameters.ttl)?;
+    let keeps_expiry = keep_expiry_header(&parts.headers)?;
+    if keeps_expiry && (token.is_empty() || parameters.ttl.is_none()) {
+        return Err(bad_input("Quorate-Keep-Expiry needs the context and the expires_at of a read; send both"));
+    }
     let client = client_identity(parts)?;
     let buffered = read_value(state, parts, body).await?;
     let request = PutRequest::new(address, write_id, mode, parameters.consistency, buffered.value.clone());
-    let request = PutRequest { token, expires_at, ..request };
+    let request = PutRequest { token, expires_at, keeps_expiry, ..request };
     let reply = state.shards.put(client, request, attempt_of(&parts.headers)?, parameters.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }

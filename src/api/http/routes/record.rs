@@ -73,7 +73,8 @@ async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
         return Err(ApiError::not_found(reply.token));
     }
     let charge = state.reply_memory.charge(client, reply::response_bytes(&reply, true))?;
-    Ok(reply::page_response(&RecordJson::new(Attributes::read(&reply.versions)?), charge))
+    let record = Attributes::read_item(&reply.versions, &reply.token)?;
+    Ok(reply::page_response(&RecordJson::new(record.ok_or_else(|| ApiError::not_found(reply.token))?), charge))
 }
 
 async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {

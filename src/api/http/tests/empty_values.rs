@@ -32,8 +32,8 @@ const OUTCOMES: [(&str, Outcome, &str); 4] = [
         "/",
         Refused,
         "add after cursor discard_siblings escaped expires_at family if-match if-none-match last-event-id limit \
-         low_priority max min quorate-attempt quorate-context quorate-target quorate-write-id quorum r remove resolve \
-         reverse sibling snapshot time timeout_ms ttl_ms values versions w",
+         low_priority max min quorate-attempt quorate-context quorate-keep-expiry quorate-target quorate-write-id \
+         quorum r remove resolve reverse sibling snapshot time timeout_ms ttl_ms values versions w",
     ),
 ];
 

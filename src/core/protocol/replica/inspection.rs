@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(found, [behind(&[], &[]), behind(&[3], &[1, 2]), behind(&[3], &[]), None, None]);
         assert!(!found[0].as_ref().is_some_and(ReplicaLag::is_behind));
         let mut touched = join.clone();
-        touched.touch(WallTime::default(), Expiry::NEVER);
+        touched.touch(WallTime::default(), WallTime::default(), Expiry::NEVER);
         assert_eq!(seen.replicas[0].lag(&touched).unwrap().stale_expiries, [dot(3)]);
     }
 }

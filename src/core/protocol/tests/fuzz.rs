@@ -179,6 +179,8 @@ fn put() -> PutRequest {
         value: Bytes::from_static(b"v"),
         expires_at: Expiry::from_millis(9).unwrap(),
         preserved_time: None,
+        keeps_expiry: false,
+        changes_hash: None,
     }
 }
 
@@ -613,7 +615,7 @@ fn write_modes_are_pinned() {
 #[test]
 fn touched_records() {
     let mut touched = item();
-    touched.touch(Hlc::ZERO.wall_time(), Expiry::NEVER);
+    touched.touch_by_count(Hlc::ZERO.wall_time(), Expiry::NEVER);
     assert_eq!(Siblings::decode(&touched.to_record()).as_ref(), Ok(&touched));
     fuzz("touched_records", &[touched.to_record().to_vec()], |bytes| {
         if let Ok(item) = Siblings::decode(bytes) {

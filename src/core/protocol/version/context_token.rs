@@ -9,6 +9,9 @@
 //! that version's siblings. A vector cannot express this: an entry for the new dot would also cover an unseen sibling
 //! from the same actor, and the client's next write would silently drop that acknowledged sibling.
 //!
+//! Each of the [`ContextTimes`] is a further entry, with a reserved actor. Clients of 0.5.0 decode the tokens of a
+//! watch, and would refuse any other extension.
+//!
 //! The MAC is SipHash-2-4-128 over all preceding bytes, with a cluster-wide key. Without it, a client could claim to
 //! have seen dots that do not exist yet, and its write would silently replace other clients' later writes. The address
 //! hash is keyed too, so a token for one item cannot be used for another.
@@ -22,11 +25,11 @@ use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::{Hasher128, SipHasher24};
 
-use super::causal_context::CausalContext;
+use super::causal_context::{CausalContext, ContextTimes};
 use super::record::ENTRY_BYTES;
-use super::{Dot, Siblings, SingleValue, VectorEntry, VersionVector};
+use super::{Dot, Siblings, SingleValue, VectorEntry, Version, VersionVector};
 use crate::types::limits::VECTOR_ENTRIES_MAX;
-use crate::types::{Address, Hlc};
+use crate::types::{ActorId, Address, Hlc};
 
 const FORMAT: u8 = 2;
 const FIXED_BYTES: usize = 1 + 1 + 16 + 8 + 16 + 2 + 16;
@@ -35,8 +38,10 @@ const FIXED_BYTES: usize = 1 + 1 + 16 + 8 + 16 + 2 + 16;
 const OPEN_RECEIPT: u16 = 1 << 15;
 /// The byte range in a causal context token that holds the version ID of the client's own last write.
 const OWN_DOT: std::ops::Range<usize> = 26..42;
+/// The dots of the entries that hold the fields of [`ContextTimes`]. Real actors are random, so none is this high.
+const TIME_DOTS: [Dot; 3] = [time_dot(2), time_dot(1), time_dot(0)];
 /// The maximum length of a context token in bytes.
-const TOKEN_BYTES_MAX: usize = FIXED_BYTES + VECTOR_ENTRIES_MAX * ENTRY_BYTES;
+const TOKEN_BYTES_MAX: usize = FIXED_BYTES + (VECTOR_ENTRIES_MAX + TIME_DOTS.len()) * ENTRY_BYTES;
 
 /// The reason why a causal context token from a client was rejected. Nothing was changed; the client should read the
 /// item again and use the new context.
@@ -142,7 +147,11 @@ impl CausalContext {
             // The write has no siblings, so everything that the item's vector covers is already replaced.
             [only] if only.dot == dot => Self::of(item),
             _ => {
-                let context = Self { own: Some(dot), hlc: item.hlc(), ..self.clone() };
+                // `hlc` includes the siblings that the client has not seen, which its delete must spare.
+                let hlc = item.hlc();
+                let latest = item.version(dot).map_or(Hlc::ZERO, Version::latest_write).max(self.latest_write());
+                let times = ContextTimes { latest_write: (latest != hlc).then_some(latest), ..ContextTimes::default() };
+                let context = Self { own: Some(dot), hlc, times, ..self.clone() };
                 Self { has_open_receipt: item.receipts().has_open(&context), ..context }
             }
         }
@@ -152,6 +161,12 @@ impl CausalContext {
     #[must_use]
     pub fn to_token(&self, address: &Address, keys: &TokenKeys) -> Bytes {
         TokenSigner::new(address, keys).token(self, address.sort())
+    }
+
+    /// Encodes the context as a token that [`Self::from_unverified_token`] decodes, and that no node accepts.
+    #[must_use]
+    pub fn to_unsigned_token(&self, address: &Address) -> Bytes {
+        self.to_token(address, &TokenKeys { current: TokenKey::new(0, [0; 16]), previous: None })
     }
 
     /// Verifies and decodes a context token that a client sent for `address`.
@@ -193,11 +208,20 @@ impl CausalContext {
         let count = body.get_u16();
         let has_open_receipt = count & OPEN_RECEIPT != 0;
         let count = usize::from(count & !OPEN_RECEIPT);
-        if count > VECTOR_ENTRIES_MAX || body.remaining() != count * ENTRY_BYTES {
+        if token.len() > TOKEN_BYTES_MAX || body.remaining() != count * ENTRY_BYTES {
             return None;
         }
-        let entries = (0..count).map(|_| VectorEntry::decode(&mut body));
-        Some(Self { vector: VersionVector::from_sorted(entries)?, own, hlc, has_open_receipt })
+        let mut times = [None; TIME_DOTS.len()];
+        let entries = (0..count).filter_map(|_| {
+            let entry = VectorEntry::decode(&mut body);
+            let Some(at) = TIME_DOTS.iter().position(|dot| *dot == entry.dot) else { return Some(entry) };
+            times[at] = Some(entry.stamp);
+            None
+        });
+        let vector = VersionVector::from_sorted(entries).filter(|vector| vector.len() <= VECTOR_ENTRIES_MAX)?;
+        let [lifetime_start, latest_write, deleted_until] = times;
+        let times = ContextTimes { lifetime_start, latest_write, deleted_until };
+        Some(Self { vector, own, hlc, has_open_receipt, times })
     }
 
     /// Returns whether a token encodes the empty context. This does not verify the MAC, so use it only for display.
@@ -243,10 +267,15 @@ impl TokenSigner {
     /// Encodes `context` as a token for the item with sort key `sort`.
     #[must_use]
     pub fn token(&self, context: &CausalContext, sort: &[u8]) -> Bytes {
-        let CausalContext { vector, own, hlc, has_open_receipt } = context;
-        let mut token = Vec::with_capacity(FIXED_BYTES + vector.len() * ENTRY_BYTES);
+        let CausalContext { vector, own, hlc, has_open_receipt, times } = context;
+        let mut token = Vec::with_capacity(FIXED_BYTES + (vector.len() + time_entries(*times).count()) * ENTRY_BYTES);
         let flags = if *has_open_receipt { OPEN_RECEIPT } else { 0 };
-        self.encode(&mut token, (*hlc, *own, flags), vector.entries().iter().copied(), sort);
+        self.encode(
+            &mut token,
+            (*hlc, *own, flags),
+            vector.entries().iter().copied().chain(time_entries(*times)),
+            sort,
+        );
         token.into()
     }
 
@@ -254,7 +283,10 @@ impl TokenSigner {
     /// token's length.
     pub fn encode_single(&self, out: &mut Vec<u8>, single: &SingleValue<'_>, sort: &[u8]) -> usize {
         let start = out.len();
-        self.encode(out, (single.version.hlc, None, 0), single.context_entries(), sort);
+        let hlc = single.version.hlc;
+        let lifetime_start = Some(single.version.lifetime_start()).filter(|start| *start != hlc);
+        let times = time_entries(ContextTimes { lifetime_start, ..ContextTimes::default() });
+        self.encode(out, (hlc, None, 0), single.context_entries().chain(times), sort);
         out.len() - start
     }
 
@@ -283,6 +315,16 @@ impl TokenSigner {
         let mac = mac(&out[start..], &self.key);
         out.put_u128(mac);
     }
+}
+
+const fn time_dot(from_end: u64) -> Dot {
+    Dot::new(ActorId::new(u64::MAX - from_end), 1)
+}
+
+fn time_entries(times: ContextTimes) -> impl Iterator<Item = VectorEntry> {
+    let ContextTimes { lifetime_start, latest_write, deleted_until } = times;
+    let entries = TIME_DOTS.into_iter().zip([lifetime_start, latest_write, deleted_until]);
+    entries.filter_map(|(dot, stamp)| Some(VectorEntry { dot, stamp: stamp? }))
 }
 
 fn hash_of_key(address: &Address, key: &TokenKey) -> SipHasher24 {

@@ -7,7 +7,7 @@ thread_local! {
     static INJECTED: Cell<Option<JoinBug>> = const { Cell::new(None) };
 }
 
-/// A bug that keeps a duplicate although its receipt is closed, or loses a touch.
+/// A bug that keeps a duplicate although its receipt is closed, or loses a touch or the effect of a delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinBug {
     /// A receipt matches only the attempts that have the same bytes.
@@ -20,6 +20,16 @@ pub enum JoinBug {
     LatestExpiryWins,
     /// A copy with a dot is taken to have all touches of that version.
     KnownDotHidesTouch,
+    /// Violates I48 (updates keep touches): the last touch changes no value that it has not read.
+    IgnoreLastTouch,
+    /// Violates I48 (updates keep touches): the last touch also changes an expiry that was kept from a later put.
+    LastTouchUndoesPut,
+    /// Violates I48 (updates keep touches): a value is dropped at its kept expiry, which a touch may have extended.
+    ExpireKeptValue,
+    /// Violates I49 (updates keep deletes): a read reports a delete only if the item also has a value.
+    HideLoneDelete,
+    /// Violates I49 (updates keep deletes): a tombstone is purged although a sibling has the deleted attributes.
+    PurgeDeleteWithSibling,
 }
 
 impl JoinBug {

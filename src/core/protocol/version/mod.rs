@@ -27,15 +27,15 @@ mod single_value;
 mod vector;
 mod visible_item;
 
-pub use causal_context::CausalContext;
+pub use causal_context::{CausalContext, ContextTimes};
 pub use conflict_flags::ConflictFlags;
 pub use context_token::{ContextError, TokenKey, TokenKeys, TokenSigner};
 pub use dot::Dot;
 #[cfg(feature = "fault-injection")]
 pub use join_bug::JoinBug;
 pub use key_rotation::KeyRotation;
-pub use lifetime::Lifetime;
-pub use origin::{RequestFingerprint, WriteOrigin, checksum};
+pub use lifetime::{LastTouch, Lifetime};
+pub use origin::{OriginKind, RequestFingerprint, WriteOrigin, checksum};
 pub use purge::DueTimes;
 pub use receipts::{EvictedReceipts, Receipt, Receipts};
 pub use record::{Dots, ItemHeader, RecordError, has_no_live_value};

@@ -6,7 +6,9 @@
 //!            version count u16 | per version, 61 bytes:
 //!              actor u64 | counter u64 | hlc u64 | write id u128 | flags u8 | context hash u16 | expires-at u48
 //!              | length u32 | checksum u64
-//!              followed by the preserved write time (u64) if flag 4 is set, and the touch count (u64) if flag 16 is
+//!              followed by a u64 for each of the flags 4 (preserved write time), 16 (touched at), 32 (kept since) and
+//!              128 (the hash of an update, or with flag 64 the time that a delete has seen)
+//!            only if the item has a last touch: 0x8000 u16 | stamp u64 | expires-at u64
 //!            only if the item has receipts:
 //!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64 | covered at u64) per receipt
 //!              | (write id u128 | stamp u64) of the evicted receipts, if there are any
@@ -25,8 +27,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::siblings::Versions;
 use super::{
-    ConflictFlags, Dot, EvictedReceipts, Lifetime, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry,
-    Version, VersionVector, WriteOrigin,
+    ConflictFlags, Dot, EvictedReceipts, LastTouch, Lifetime, OriginKind, Receipt, Receipts, RequestFingerprint,
+    Siblings, VectorEntry, Version, VersionVector, WriteOrigin,
 };
 use crate::types::limits::{
     MERGED_RECORD_BYTES_MAX, MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_MAX,
@@ -40,9 +42,12 @@ const PREFIX_BYTES: usize = 13;
 const LENGTH_AT: Range<usize> = 1..5;
 const CHECKSUM_AT: Range<usize> = 5..13;
 pub(super) const ENTRY_BYTES: usize = 24;
-pub(super) const VERSION_BYTES: usize = 61;
+const VERSION_BYTES: usize = 61;
 const RECEIPT_BYTES: usize = 56;
 const EVICTED_BYTES: usize = 24;
+const LAST_TOUCH_BYTES: usize = 18;
+/// The start of the last touch. It is too high for the count of receipts, which is in that place otherwise.
+const LAST_TOUCH_TAG: [u8; 2] = [0x80, 0];
 const FLAG_TOMBSTONE: u8 = 1;
 /// The flag of an encoded version whose conflict policy (siblings or last-writer-wins) differs from the policy that its
 /// table started with.
@@ -51,8 +56,14 @@ const FLAG_POLICY_FLIPPED: u8 = 2;
 const FLAG_PRESERVED_TIME: u8 = 4;
 /// The flag of an encoded version that is [`ConflictFlags::replaceable`].
 const FLAG_REPLACEABLE: u8 = 8;
-/// The flag of an encoded version that ends with its [`Lifetime::touch_count`].
+/// The flag of an encoded version that has its [`Lifetime::touched_at`].
 const FLAG_TOUCHED: u8 = 16;
+/// The flag of an encoded version that has its [`Lifetime::kept_since`].
+const FLAG_KEPT_EXPIRY: u8 = 32;
+/// The values of the two bits that encode the [`OriginKind`]. The higher bit means that the version ends with a `u64`.
+const KIND_PUT: u8 = 64;
+const KIND_UPDATE: u8 = 128;
+const KIND_DELETE: u8 = KIND_PUT | KIND_UPDATE;
 /// The offset of the flags in an encoded version, after the dot, timestamp and write ID.
 const FLAGS_AT: usize = 40;
 /// The width in bits of the expiry time, which shares a `u64` with `context_hash`.
@@ -83,7 +94,7 @@ pub enum RecordError {
     /// The item header does not match its checksum.
     #[error("the item record's header does not match its checksum")]
     Checksum,
-    /// The encoded item has unsorted entries, an unknown flag, a zero counter or a tombstone with a value.
+    /// The encoded item has unsorted entries, a zero counter or a tombstone with a value.
     #[error("invalid item record: {0}")]
     Canonical(&'static str),
 }
@@ -122,7 +133,8 @@ impl Siblings {
             let evicted_bytes = if self.receipts.evicted().is_some() { EVICTED_BYTES } else { 0 };
             2 + self.receipts.entries().len() * RECEIPT_BYTES + evicted_bytes
         };
-        4 + self.vector().len() * ENTRY_BYTES + versions + receipts
+        let last_touch = if self.last_touch.is_some() { LAST_TOUCH_BYTES } else { 0 };
+        4 + self.vector().len() * ENTRY_BYTES + versions + last_touch + receipts
     }
 
     /// Appends the encoded item record to `out`.
@@ -146,9 +158,22 @@ impl Siblings {
             if let Some(time) = version.origin.preserved_time {
                 out.put_u64(time.to_bits());
             }
-            if version.lifetime.touch_count > 0 {
-                out.put_u64(version.lifetime.touch_count);
+            if version.lifetime.is_touched() {
+                out.put_u64(version.lifetime.touched_at.to_bits());
             }
+            if let Some(time) = version.lifetime.kept_since {
+                out.put_u64(time.to_bits());
+            }
+            match version.origin.kind {
+                OriginKind::Unknown | OriginKind::Put => {}
+                OriginKind::Update { changes_hash } => out.put_u64(changes_hash),
+                OriginKind::Delete { seen_until } => out.put_u64(seen_until.to_bits()),
+            }
+        }
+        if let Some(touch) = self.last_touch() {
+            out.put_slice(&LAST_TOUCH_TAG);
+            out.put_u64(touch.stamp.to_bits());
+            out.put_u64(touch.expires_at.as_millis());
         }
         match self.register() {
             Some(register) => register.encode(out),
@@ -280,6 +305,7 @@ impl Siblings {
         let same = |(ours, theirs): (&Version, &Version)| ours.same_metadata(theirs);
         self.vector == other.vector
             && self.receipts == other.receipts
+            && self.last_touch == other.last_touch
             && self.register == other.register
             && self.versions.len() == other.versions.len()
             && self.versions.iter().zip(&other.versions).all(same)
@@ -311,7 +337,7 @@ impl Version {
             && self.origin == other.origin
             && self.hlc == other.hlc
             && self.tombstone == other.tombstone
-            && self.touch_rank() == other.touch_rank()
+            && self.lifetime == other.lifetime
             && self.conflicts == other.conflicts
     }
 
@@ -354,7 +380,8 @@ fn value_expiries(mut versions: &[u8]) -> Option<(usize, impl Iterator<Item = Op
 
 /// Returns the number of bytes that a version with the given flags occupies in an encoded item header.
 const fn version_bytes(flags: u8) -> usize {
-    VERSION_BYTES + (flags & (FLAG_PRESERVED_TIME | FLAG_TOUCHED)).count_ones() as usize * size_of::<u64>()
+    let fields = flags & (FLAG_PRESERVED_TIME | FLAG_TOUCHED | FLAG_KEPT_EXPIRY | KIND_UPDATE);
+    VERSION_BYTES + fields.count_ones() as usize * size_of::<u64>()
 }
 
 /// Extracts the expiry from the `u64` that it shares with the context hash.
@@ -449,13 +476,30 @@ fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
     receipts.ok_or(RecordError::Canonical("receipts are empty or not sorted"))
 }
 
+/// Decodes the last touch, if `rest` starts with one.
+fn decode_last_touch(rest: &mut &[u8]) -> Result<Option<Box<LastTouch>>, RecordError> {
+    if !rest.starts_with(&LAST_TOUCH_TAG) {
+        return Ok(None);
+    }
+    let mut fields = &rest.split_off(..LAST_TOUCH_BYTES).ok_or(RecordError::Truncated)?[LAST_TOUCH_TAG.len()..];
+    let stamp = Hlc::from_bits(fields.get_u64());
+    let expires_at =
+        Expiry::from_millis(fields.get_u64()).ok_or(RecordError::Canonical("an expiry is out of range"))?;
+    Ok(Some(Box::new(LastTouch { stamp, expires_at })))
+}
+
 /// Builds an item from the decoded parts of `record` and the `rest` of its header.
-fn assemble(record: &[u8], vector: VersionVector, versions: Versions, rest: &[u8]) -> Result<Siblings, RecordError> {
+fn assemble(
+    record: &[u8],
+    vector: VersionVector,
+    versions: Versions,
+    mut rest: &[u8],
+) -> Result<Siblings, RecordError> {
     let item =
         Siblings::from_versions(vector, versions).ok_or(RecordError::Canonical("versions are not sorted by dot"))?;
     match record.first() {
         Some(&FORMAT_REGISTER) => item.with_register(rest),
-        _ => Ok(Siblings { receipts: decode_receipts(rest)?, ..item }),
+        _ => Ok(Siblings { last_touch: decode_last_touch(&mut rest)?, receipts: decode_receipts(rest)?, ..item }),
     }
 }
 
@@ -491,13 +535,17 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
     let length = usize::try_from(header.get_u32()).map_err(|_| RecordError::Truncated)?;
     let checksum = header.get_u64();
     let preserved_time = (flags & FLAG_PRESERVED_TIME != 0).then(|| Hlc::from_bits(header.get_u64()));
-    let touch_count = (flags & FLAG_TOUCHED != 0).then(|| header.get_u64());
-    if touch_count == Some(0) {
-        return Err(RecordError::Canonical("a touched version has touch count 0"));
+    let touched_at = (flags & FLAG_TOUCHED != 0).then(|| Hlc::from_bits(header.get_u64()));
+    if touched_at == Some(Hlc::ZERO) {
+        return Err(RecordError::Canonical("a touch has the timestamp 0"));
     }
-    if flags & !(FLAG_TOMBSTONE | FLAG_POLICY_FLIPPED | FLAG_PRESERVED_TIME | FLAG_REPLACEABLE | FLAG_TOUCHED) != 0 {
-        return Err(RecordError::Canonical("unknown version flag"));
-    }
+    let kept_since = (flags & FLAG_KEPT_EXPIRY != 0).then(|| Hlc::from_bits(header.get_u64()));
+    let kind = match flags & KIND_DELETE {
+        KIND_PUT => OriginKind::Put,
+        KIND_UPDATE => OriginKind::Update { changes_hash: header.get_u64() },
+        KIND_DELETE => OriginKind::Delete { seen_until: Hlc::from_bits(header.get_u64()) },
+        _ => OriginKind::Unknown,
+    };
     if dot.counter() == 0 {
         return Err(RecordError::Canonical("a dot has counter 0"));
     }
@@ -508,20 +556,27 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
     if tombstone && length > 0 {
         return Err(RecordError::Canonical("a tombstone has a value"));
     }
-    let origin = WriteOrigin { write_id, checksum, context_hash, preserved_time };
-    let lifetime = Lifetime { expires_at, touch_count: touch_count.unwrap_or(0) };
+    let origin = WriteOrigin { write_id, checksum, context_hash, preserved_time, kind };
+    let lifetime = Lifetime { expires_at, touched_at: touched_at.unwrap_or_default(), kept_since };
     let conflicts =
         ConflictFlags { policy_flipped: flags & FLAG_POLICY_FLIPPED != 0, replaceable: flags & FLAG_REPLACEABLE != 0 };
     Ok((Version { dot, value: Bytes::new(), tombstone, hlc, origin, lifetime, conflicts }, length))
 }
 
-const fn flags_of(version: &Version) -> u8 {
+fn flags_of(version: &Version) -> u8 {
     let tombstone = if version.tombstone { FLAG_TOMBSTONE } else { 0 };
     let preserved_time = if version.origin.preserved_time.is_some() { FLAG_PRESERVED_TIME } else { 0 };
     let replaceable = if version.conflicts.replaceable { FLAG_REPLACEABLE } else { 0 };
-    let touched = if version.lifetime.touch_count > 0 { FLAG_TOUCHED } else { 0 };
+    let touched = if version.lifetime.is_touched() { FLAG_TOUCHED } else { 0 };
+    let kept_expiry = if version.lifetime.kept_since.is_some() { FLAG_KEPT_EXPIRY } else { 0 };
+    let kind = match version.origin.kind {
+        OriginKind::Unknown => 0,
+        OriginKind::Put => KIND_PUT,
+        OriginKind::Update { .. } => KIND_UPDATE,
+        OriginKind::Delete { .. } => KIND_DELETE,
+    };
     let policy_flipped = if version.conflicts.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 };
-    tombstone | preserved_time | replaceable | touched | policy_flipped
+    tombstone | preserved_time | replaceable | touched | kept_expiry | kind | policy_flipped
 }
 
 fn length_u32(length: usize) -> u32 {

@@ -29,7 +29,9 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::register::RegisterHeader;
-use super::{CausalContext, ConflictFlags, Dot, Lifetime, Receipts, VectorEntry, VersionVector, WriteOrigin};
+use super::{
+    CausalContext, ConflictFlags, Dot, LastTouch, Lifetime, Receipts, VectorEntry, VersionVector, WriteOrigin,
+};
 use crate::types::{ActorId, ConflictPolicy, Hlc};
 
 /// One version of an item: the value or tombstone that a single write produced.
@@ -74,6 +76,8 @@ pub struct Siblings {
     pub(super) versions: Versions,
     /// The write IDs of the retried writes that have taken effect.
     pub(super) receipts: Receipts,
+    /// The latest touch. It is boxed because it is almost always absent, and items are moved often.
+    pub(super) last_touch: Option<Box<LastTouch>>,
     /// The Paxos state of a linearizable item, which has at most one version, no vector and no receipts.
     pub(super) register: Option<Box<RegisterHeader>>,
 }
@@ -115,6 +119,7 @@ impl Siblings {
     /// - **Retries** ([`Receipts`]). A retry through another coordinator can store one write under two dots. Once a
     ///   later write has replaced one of them and marked that in the write's receipt, the other is dropped too.
     /// - **Expiry** ([`Lifetime`]). If both copies hold a version with different expiries, the later change is kept.
+    ///   The later [`LastTouch`] is kept too, and changes the values that have kept an older expiry.
     /// - **Linearizable items** ([`RegisterHeader`]) use none of the above. The higher Paxos proposal is kept.
     pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
         if self.register.is_some() || other.register.is_some() {
@@ -131,6 +136,7 @@ impl Siblings {
         }
         self.vector.join(&other.vector);
 
+        self.add_touch(other.last_touch());
         self.receipts.join(&other.receipts);
         self.resolve_lww(initial_policy, Hlc::ZERO);
         self.drop_duplicates(initial_policy);
@@ -160,6 +166,7 @@ impl Siblings {
             self.vector.add(own, stamp);
         }
         self.insert(version);
+        self.add_touch(None);
         self.resolve_lww(initial_policy, stamp);
     }
 
@@ -185,6 +192,7 @@ impl Siblings {
         };
         older.receipts.is_empty()
             && older.register.is_none()
+            && older.last_touch().map(LastTouch::rank) <= self.last_touch().map(LastTouch::rank)
             && self.vector.includes(&older.vector)
             && older.versions.iter().all(is_known)
             && !self.versions.iter().any(|version| older.has_replaced(version.dot))
@@ -270,6 +278,12 @@ impl Siblings {
         self.versions.iter().map(|version| version.hlc).max().unwrap_or_default()
     }
 
+    /// Returns the latest write time that a delete sees by replacing all versions.
+    #[must_use]
+    pub fn latest_write(&self) -> Hlc {
+        self.versions.iter().map(Version::latest_write).max().unwrap_or_default()
+    }
+
     /// Returns the total size of the item's values in bytes.
     #[must_use]
     pub fn value_bytes(&self) -> usize {
@@ -279,7 +293,11 @@ impl Siblings {
     /// Returns whether the item has no state at all, so that nothing needs to be stored for it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.versions.is_empty() && self.vector.is_empty() && self.receipts.is_empty() && self.register.is_none()
+        self.versions.is_empty()
+            && self.vector.is_empty()
+            && self.receipts.is_empty()
+            && self.last_touch.is_none()
+            && self.register.is_none()
     }
 
     /// Returns whether the item has no versions other than tombstones.

@@ -7,7 +7,7 @@ use core::iter::once;
 
 use bytes::Buf;
 
-use super::record::{ENTRY_BYTES, VERSION_BYTES, decode_version, header_of, payload_bytes, verify_header};
+use super::record::{ENTRY_BYTES, decode_version, header_of, payload_bytes, verify_header};
 use super::{VectorEntry, Version};
 use crate::types::Expiry;
 
@@ -31,13 +31,14 @@ impl<'a> SingleValue<'a> {
         let mut header = header_of(record).ok()?;
         let entries = usize::from(header.try_get_u16().ok()?);
         let (vector, mut header) = header.split_at_checked(entries * ENTRY_BYTES)?;
-        if header.try_get_u16().ok()? != 1 || header.len() != VERSION_BYTES {
+        if header.try_get_u16().ok()? != 1 {
             return None;
         }
         let (version, length) = decode_version(&mut header).ok()?;
         let is_plain =
             !version.tombstone && version.lifetime.expires_at == Expiry::NEVER && payload_bytes(record).ok()? == length;
-        if !is_plain || verify_header(record).is_err() {
+        let has_extras = !header.is_empty() || version.origin.preserved_time.is_some() || version.lifetime.is_touched();
+        if !is_plain || has_extras || verify_header(record).is_err() {
             return None;
         }
         Some(Self { vector, version, value: record.get(record.len() - length..)? })

@@ -10,6 +10,7 @@ use crate::types::{ActorId, Address, Expiry, Hlc, WallTime, WriteId};
 
 mod policy_change;
 mod purge;
+mod updates;
 
 const REPLICAS: usize = 3;
 
@@ -20,12 +21,14 @@ enum Step {
     Read { replica: usize, slot: usize },
     /// A client writes at a replica with the context in a slot.
     Put { replica: usize, slot: usize, hlc_lag: u64 },
+    /// A client writes like `Put`, and keeps the expiry that it has read.
+    Update { replica: usize, slot: usize, expiry: u64 },
     /// A client writes with the context returned by its previous write.
     Chain { replica: usize, slot: usize },
     /// A client writes without a context.
     BlindPut { replica: usize },
-    /// A replica sets the expiry of its values, where 0 means never.
-    Touch { replica: usize, expiry: u64 },
+    /// A replica sets the expiry of its values, where 0 means never. Without `arrival`, it uses format level 4.
+    Touch { replica: usize, expiry: u64, arrival: Option<u64> },
     /// A replica turns its expired values into tombstones.
     Expire { replica: usize, cutoff: u64 },
     /// One replica sends its whole item to another.
@@ -50,7 +53,10 @@ fn step() -> impl Strategy<Value = Step> {
 fn step_with_expiry() -> impl Strategy<Value = Step> {
     prop_oneof![
         5 => step(),
-        2 => (0..REPLICAS, 0..4_u64).prop_map(|(replica, expiry)| Step::Touch { replica, expiry }),
+        2 => (0..REPLICAS, 0..4_u64, prop::option::of(0..3_u64))
+            .prop_map(|(replica, expiry, arrival)| Step::Touch { replica, expiry, arrival }),
+        2 => (0..REPLICAS, 0..4_usize, 0..4_u64)
+            .prop_map(|(replica, slot, expiry)| Step::Update { replica, slot, expiry }),
         1 => (0..REPLICAS, 1..4_u64).prop_map(|(replica, cutoff)| Step::Expire { replica, cutoff }),
     ]
 }
@@ -83,6 +89,11 @@ fn version(dot: Dot, hlc: u64) -> Version {
     Version { hlc: Hlc::from_bits(hlc), value, ..Version::sample(dot, write_id) }
 }
 
+/// Returns the lifetime of a write that has kept `expiry`.
+fn kept(expiry: u64, since: Hlc) -> Lifetime {
+    Lifetime { kept_since: Some(since), ..Lifetime::until(Expiry::from_millis(expiry).unwrap()) }
+}
+
 /// Returns `version` as written under the opposite of its table's initial policy.
 fn flipped(mut version: Version) -> Version {
     version.conflicts.policy_flipped = true;
@@ -103,9 +114,10 @@ fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> ModelState {
             Step::Read { replica, slot } => {
                 slots[slot] = (CausalContext::of(&items[replica]), history.known[replica].clone());
             }
-            Step::Put { .. } | Step::BlindPut { .. } | Step::Chain { .. } => {
+            Step::Put { .. } | Step::Update { .. } | Step::BlindPut { .. } | Step::Chain { .. } => {
                 let (replica, (seen, mut seen_dots), lag, chain) = match *step {
                     Step::Put { replica, slot, hlc_lag } => (replica, slots[slot].clone(), hlc_lag, None),
+                    Step::Update { replica, slot, .. } => (replica, slots[slot].clone(), 0, None),
                     Step::Chain { replica, slot } => (replica, chains[slot].clone(), 0, Some(slot)),
                     Step::BlindPut { replica } => (replica, Default::default(), 0, None),
                     _ => unreachable!(),
@@ -124,7 +136,11 @@ fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> ModelState {
                     let all: Vec<Dot> = history.known.iter().flatten().copied().collect();
                     history.known[replica].extend(all);
                 }
-                items[replica].put(&seen, version(dot, hlc), policy);
+                let mut new = version(dot, hlc);
+                if let Step::Update { expiry, .. } = *step {
+                    new.lifetime = kept(expiry, seen.lifetime_start());
+                }
+                items[replica].put(&seen, new, policy);
                 history.known[replica].insert(dot);
                 history.seen.push((dot, seen_dots.clone()));
                 if let Some(slot) = chain {
@@ -135,8 +151,12 @@ fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> ModelState {
                     }
                 }
             }
-            Step::Touch { replica, expiry } => {
-                items[replica].touch(WallTime::default(), Expiry::from_millis(expiry).unwrap());
+            Step::Touch { replica, expiry, arrival } => {
+                let expiry = Expiry::from_millis(expiry).unwrap();
+                match arrival.map(WallTime::from_millis) {
+                    Some(arrival) => items[replica].touch(WallTime::default(), arrival, expiry),
+                    None => items[replica].touch_by_count(WallTime::default(), expiry),
+                };
             }
             Step::Expire { replica, cutoff } => {
                 items[replica].expire(WallTime::from_millis(cutoff));
@@ -217,7 +237,7 @@ proptest! {
     }
 
     #[test]
-    fn record_round_trips_and_is_canonical(steps in prop::collection::vec(step(), 1..40)) {
+    fn record_round_trips_and_is_canonical(steps in prop::collection::vec(step_with_expiry(), 1..40)) {
         for item in run(&steps, ConflictPolicy::Siblings, true).items {
             let record = item.to_record();
             prop_assert_eq!(record.len(), item.record_bytes());
@@ -356,7 +376,19 @@ mod token {
         let mut vector = VersionVector::new();
         vector.add(dot(9, 4), Hlc::from_bits(2));
         vector.add(dot(3, 2), Hlc::from_bits(2));
-        CausalContext { vector, own: Some(dot(5, 6)), hlc: Hlc::from_bits(77), has_open_receipt: true }
+        let [lifetime_start, latest_write, deleted_until] = [3, 4, 5].map(|bits| Some(Hlc::from_bits(bits)));
+        let times = ContextTimes { lifetime_start, latest_write, deleted_until };
+        CausalContext { vector, own: Some(dot(5, 6)), hlc: Hlc::from_bits(77), has_open_receipt: true, times }
+    }
+
+    /// The watches of such a client would otherwise wait for the timeout of each write.
+    #[test]
+    fn times_are_vector_entries_to_a_client_of_level_4() {
+        let token = context().to_token(&address("k"), &keys());
+        let (count, entries) = token[42..token.len() - 16].split_at(2);
+        let entries = entries.chunks(record::ENTRY_BYTES).map(|mut entry| VectorEntry::decode(&mut entry));
+        assert_eq!((token[0], count), (2, &[0x80, 5][..]));
+        assert!(VersionVector::from_sorted(entries).unwrap().descends(&context().vector));
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! The result of a client's read.
 
-use super::{CausalContext, Siblings, Version};
-use crate::types::{ConflictPolicy, WallTime};
+#[cfg(feature = "fault-injection")]
+use super::join_bug::{JoinBug, has_bug};
+use super::{CausalContext, ContextTimes, Siblings, Version};
+use crate::types::{ConflictPolicy, Hlc, WallTime};
 
 /// The result of reading an item as a client sees it: the values that are neither deleted nor expired, and the causal
 /// context for the next write.
@@ -65,7 +67,26 @@ impl Siblings {
 
     /// Returns the causal context that a client receives when it reads this item.
     pub(super) fn causal_context(&self) -> CausalContext {
-        let context = CausalContext { vector: self.context(), hlc: self.hlc(), ..CausalContext::default() };
+        let hlc = self.hlc();
+        let times = ContextTimes {
+            lifetime_start: self.lifetime_start().filter(|start| *start != hlc),
+            latest_write: Some(self.latest_write()).filter(|latest| *latest != hlc),
+            deleted_until: self.deleted_until(),
+        };
+        let context = CausalContext { vector: self.context(), hlc, times, ..CausalContext::default() };
         CausalContext { has_open_receipt: self.receipts.has_open(&context), ..context }
+    }
+
+    /// Returns the write time up to which the item's tombstones delete the attributes of a record.
+    ///
+    /// A deleted item has it too, because the update that replaces its tombstone must pass it on. An item with a
+    /// restored value has none: that value was written to bring old attributes back.
+    fn deleted_until(&self) -> Option<Hlc> {
+        #[cfg(feature = "fault-injection")]
+        if has_bug(JoinBug::HideLoneDelete) && self.is_deleted() {
+            return None;
+        }
+        let until = self.versions.iter().filter_map(Version::deleted_until).max()?;
+        self.versions.iter().all(|version| version.origin.preserved_time.is_none()).then_some(until)
     }
 }

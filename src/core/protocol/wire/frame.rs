@@ -82,6 +82,9 @@ flags! {
 
     /// Returns whether this is a `Pong` of a shard whose large requests wait for its links.
     FLAG_BACKLOG = 2048: reports_backlog, with_backlog;
+
+    /// Returns the value of [`keeps_expiry`](super::PutRequest::keeps_expiry) for a `Put`.
+    FLAG_KEEPS_EXPIRY = 0x2000: keeps_expiry, with_kept_expiry;
 }
 /// The flags that a client must not set.
 const FLAGS_NODES_ONLY: u16 = FLAG_FORWARDED

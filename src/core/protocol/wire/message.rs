@@ -70,7 +70,8 @@ impl Request {
                 self.body = RequestBody::Get(GetRequest::decode(body.clone())?);
             }
             (RequestBody::Encoded(body), Some(Kind::Put)) => {
-                self.body = RequestBody::Put(PutRequest::decode(body.clone())?);
+                let keeps_expiry = self.header.keeps_expiry();
+                self.body = RequestBody::Put(PutRequest { keeps_expiry, ..PutRequest::decode(body.clone())? });
             }
             (RequestBody::Encoded(body), Some(Kind::Update)) => {
                 let receipt_key = self.header.receipt_key();
@@ -79,7 +80,12 @@ impl Request {
             (RequestBody::Encoded(body), Some(Kind::Range)) => {
                 self.body = RequestBody::Range(RangeRequest::decode(body.clone())?);
             }
-            (RequestBody::Put(request), _) => request.validate()?,
+            (RequestBody::Put(request), _) => {
+                request.validate()?;
+                if request.keeps_expiry {
+                    self.header = self.header.with_kept_expiry();
+                }
+            }
             (RequestBody::Update(request), _) => {
                 request.clear_unsent_fields();
                 self.header = self.header.with_receipt_key(request.receipt_key);

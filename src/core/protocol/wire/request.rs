@@ -7,8 +7,8 @@
 //!              | count u16 | (dot u128 | hlc u64 | write id u128 | checksum u64 | len u32 | value)*
 //!              | (expiry u64)*, only if a version has one
 //!              | (preserved time u64, 0 for none)*, only if a version has one; the expiries are then always present
-//!   Put        address | write id u128 | mode u8 | w u8 | strictness u8 | token len u32 | token
-//!              | checksum u64 | len u32 | value | optional expiry u64
+//!   Put        address | write id u128 | mode u8 | changes hash u64, only in mode 6 | w u8 | strictness u8
+//!              | token len u32 | token | checksum u64 | len u32 | value | optional expiry u64
 //!              | optional preserved time u64; the expiry is then always present
 //!   PutReply   dot u128 | write id u128 | versions u16 | token len u32 | token | count u16 | (node u128 | flags u8)*
 //!   Scan       partition u16 | limit u16 | table len u16 | table | after len u16 | after | quorum u8
@@ -65,7 +65,7 @@ pub enum WriteMode {
     /// they have no context either and reach the coordinator first.
     Replace,
     /// Like `Put`, for a value that each attempt derives anew from a read. Attempts then differ in value and context,
-    /// so the write ID alone identifies a retry.
+    /// so [`PutRequest::changes_hash`] identifies a retry, or else the write ID alone.
     Patch,
     /// Read a quorum first, and give the live versions found the request's expiry. The request is strict, and has no
     /// value, context or preserved time.
@@ -108,6 +108,11 @@ pub struct PutRequest {
     pub expires_at: Expiry,
     /// The time of the original write, for an import or a restore. Never [`Hlc::ZERO`]. See [`Version::write_time`].
     pub preserved_time: Option<Hlc>,
+    /// Whether `expires_at` is the expiry that the read behind `token` has returned, so that a concurrent touch
+    /// changes it. It is sent as the flag [`Header::keeps_expiry`](super::Header::keeps_expiry), which 0.5.0 ignores.
+    pub keeps_expiry: bool,
+    /// The hash of the changes and the TTL of a [`WriteMode::Patch`]. A node of 0.5.0 cannot decode it.
+    pub changes_hash: Option<u64>,
 }
 
 /// A node's acknowledged copy of a write, as reported to the client.
@@ -355,6 +360,8 @@ impl GetReply {
     }
 }
 
+const MODE_PATCH_WITH_HASH: u8 = 6;
+
 impl Body for PutRequest {
     fn encode(&self, out: &mut impl Sink) {
         self.address.encode(out);
@@ -364,9 +371,13 @@ impl Body for PutRequest {
             WriteMode::Delete => 1,
             WriteMode::DeleteCurrent => 2,
             WriteMode::Replace => 3,
+            WriteMode::Patch if self.changes_hash.is_some() => MODE_PATCH_WITH_HASH,
             WriteMode::Patch => 4,
             WriteMode::Touch => 5,
         });
+        if let (WriteMode::Patch, Some(hash)) = (self.mode, self.changes_hash) {
+            out.put_u64(hash);
+        }
         put_consistency(out, self.consistency);
         put_bytes_u32(out, &self.token);
         out.put_u64(self.checksum);
@@ -394,21 +405,28 @@ impl PutRequest {
             value,
             expires_at: Expiry::NEVER,
             preserved_time: None,
+            keeps_expiry: false,
+            changes_hash: None,
         }
     }
 
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
+        let address = reader.address()?;
+        let write_id = WriteId::new(reader.u128("write ID")?);
+        let mode = reader.u8("write mode")?;
         let out = Self {
-            address: reader.address()?,
-            write_id: WriteId::new(reader.u128("write ID")?),
-            mode: match reader.u8("write mode")? {
+            address,
+            write_id,
+            keeps_expiry: false,
+            changes_hash: (mode == MODE_PATCH_WITH_HASH).then(|| reader.u64("changes hash")).transpose()?,
+            mode: match mode {
                 0 => WriteMode::Put,
                 1 => WriteMode::Delete,
                 2 => WriteMode::DeleteCurrent,
                 3 => WriteMode::Replace,
-                4 => WriteMode::Patch,
+                4 | MODE_PATCH_WITH_HASH => WriteMode::Patch,
                 5 => WriteMode::Touch,
                 other => return Err(WireError::Field { what: "write mode", found: u64::from(other) }),
             },

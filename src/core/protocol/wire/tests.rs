@@ -58,6 +58,8 @@ fn any_put() -> impl Strategy<Value = PutRequest> {
                 value,
                 expires_at,
                 preserved_time: None,
+                keeps_expiry: false,
+                changes_hash: (mode == WriteMode::Patch && w % 2 == 0).then_some(!checksum),
             }
         })
 }

@@ -63,6 +63,12 @@ pub enum InjectedBug {
     KeepReceiptsOpen,
     /// Violates I3 (retries are idempotent): a record update closes the receipts of the versions that it has read.
     PatchClosesReceipts,
+    /// Violates I3 (retries are idempotent): any earlier use of its write ID makes a record update a retry.
+    AnyUseIsRetry,
+    /// Violates I49 (updates keep deletes): a delete forgets a version that it has seen, if an update has replaced it.
+    DeleteForgetsReplaced,
+    /// Violates I49 (updates keep deletes): a delete removes the attributes up to its own timestamp.
+    DeleteUntilOwnTime,
     /// Violates I3 (retries are idempotent): a duplicate is dropped although it has replaced the closing write.
     DropEveryDuplicate,
     /// A range read returns the coordinator's local items without comparing them with other owners.

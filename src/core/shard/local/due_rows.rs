@@ -98,7 +98,8 @@ impl ShardContext<'_> {
     /// Returns whether this node can determine which values of `item` have expired. It cannot if its clock is known to
     /// be wrong.
     pub(crate) fn can_evaluate_expiry(&self, item: &Siblings) -> bool {
-        self.env.clock_skew_ms(self.now).is_none() || item.due_times().expiry.is_none()
+        self.env.clock_skew_ms(self.now).is_none()
+            || item.versions().iter().all(|version| version.tombstone || version.lifetime.expires_at.time().is_none())
     }
 
     fn is_due(&self, due: DueTimes) -> bool {
@@ -122,6 +123,8 @@ impl ShardContext<'_> {
         let item = &mut stored.item;
         let cutoff = self.expiry_cutoff();
         let versions = item.versions().len();
+        // Purging lets a value that has kept its expiry expire, and an expiry leaves a tombstone to purge.
+        item.purge(self.env.purge.horizon);
         self.env.counters.values_expired += cutoff.map_or(0, |cutoff| item.expire(cutoff)) as u64;
         item.purge(self.env.purge.horizon);
         if self.env.has_bug(InjectedBug::PurgeRecentPromise) && item.versions().len() < versions {

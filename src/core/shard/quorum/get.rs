@@ -215,10 +215,13 @@ impl ReadQuorum {
     pub(crate) fn next_fetch(&mut self) -> Option<(Slot, Vec<Dot>)> {
         let is_in_flight = |dot: &Dot| self.fetches.iter().any(|fetch| !fetch.slow && fetch.dots.contains(dot));
         let unrequested: Vec<Dot> = self.missing_values().filter(|dot| !is_in_flight(dot)).collect();
-        // A replica that has missed a touch may have dropped the value.
+        // A replica that has missed a touch may have dropped the value, unless that has kept its expiry. The last touch
+        // can reach such a value in the merge, so that no replica has the same metadata.
         let has = |recorded: &SlotReply, dot: Dot| {
             let listed = recorded.item.as_ref().and_then(|item| item.version(dot));
-            listed.zip(self.merged.version(dot)).is_some_and(|(listed, merged)| listed.same_metadata(merged))
+            listed
+                .zip(self.merged.version(dot))
+                .is_some_and(|(listed, merged)| listed.same_metadata(merged) || listed.lifetime.kept_since.is_some())
         };
         let is_fetching = |slot: Slot| self.fetches.iter().any(|fetch| fetch.from == slot);
         let from = unrequested.iter().find_map(|dot| {

@@ -23,8 +23,9 @@
 //! therefore never covers the write's dot. A request whose context does cover it is a new write that reuses an old ID.
 //! Answering it with the old result could tell the client that a value is stored although it has since been deleted.
 //!
-//! The exception is [`WriteMode::Patch`], whose attempts each start with a read. Any earlier use of its ID makes it a
-//! retry.
+//! The exception is [`WriteMode::Patch`], whose attempts each start with a read. Its fingerprint identifies its changes
+//! instead. An earlier use of its ID is a conflict if that was a put, a delete or an update with other changes. If
+//! either fingerprint is of an [unknown kind](OriginKind::Unknown), the update is a retry.
 //!
 //! # Limitations
 //!
@@ -36,13 +37,13 @@
 //!   Quorate generated is rejected with `FailureCode::OutcomeUnknown` instead.
 
 use quorate_protocol::types::limits::RECEIPTS_MAX;
-use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings};
+use quorate_protocol::version::{CausalContext, Dot, OriginKind, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
 
 use super::operation::{Operation, PutStage};
 use super::replicate::Replicator;
-use super::write::{add_receipt, covers_context, live_version_count};
-use crate::env::Ticket;
+use super::write::{add_receipt, covers_context, live_version_count, reply_token};
+use crate::env::{InjectedBug, Ticket};
 use crate::local::{ShardContext, StoreCause, StoredItem};
 
 /// The classification of a put by the earlier uses of its write ID (idempotency key), which distinguishes a new write
@@ -122,7 +123,7 @@ pub(super) fn try_handle_retry(
         return true;
     }
     cx.env_mut().counters.retries_recognized += 1;
-    let token = put.context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
+    let token = reply_token(cx, &operation.address, &put.context, dot, item);
     put.stage = PutStage::Minted { dot, token, versions: live_version_count(item, cx.now().wall_time) };
     operation.start_write_quorum(cx.env());
     let record = replicator.replicate(cx, id, item, &[]);
@@ -156,8 +157,15 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     if prior_writes.is_empty() && item.receipts().may_have_evicted(write_id) {
         return WriteIdStatus::Forgotten;
     }
-    if let (WriteMode::Patch, Some(&(dot, fingerprint))) = (put.request.mode, prior_writes.first()) {
-        return WriteIdStatus::PatchRetry(dot, fingerprint);
+    if put.request.mode == WriteMode::Patch && !prior_writes.is_empty() {
+        let is_attempt = |(_, earlier): &(Dot, RequestFingerprint)| {
+            if cx.env().has_bug(InjectedBug::AnyUseIsRetry) {
+                return true;
+            }
+            put.origin.kind == OriginKind::Unknown || put.fingerprint().may_be_same_update(*earlier)
+        };
+        let attempt = prior_writes.into_iter().find(is_attempt);
+        return attempt.map_or(WriteIdStatus::DifferentValue, |(dot, earlier)| WriteIdStatus::PatchRetry(dot, earlier));
     }
     let has_unreplaced = || item.versions().iter().any(|version| put.context.covers(version.dot));
     let has_nothing_to_replace = || !has_unreplaced() && covers_context(cx, operation, item, &put.context);
@@ -179,7 +187,7 @@ fn classify_write_id(
     // This counts as a retry only if there is nothing left to replace. Otherwise a delete could be acknowledged while
     // the versions it targets remain readable.
     let same_value = unseen().find(|(_, prior)| prior.is_same_value(fingerprint));
-    let retried = match unseen().find(|(_, prior)| *prior == fingerprint) {
+    let retried = match unseen().find(|(_, prior)| prior.is_same_put(fingerprint)) {
         None if same_value.is_some() && has_nothing_to_replace() => same_value,
         identical => identical,
     };

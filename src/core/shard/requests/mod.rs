@@ -148,6 +148,7 @@ pub(super) use range::RangeCoordinator;
 pub(super) use restart::RequestRestarter;
 pub(super) use write::{checksum_mismatch, validate_times, validate_value_size};
 
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::timeline::Span;
@@ -171,7 +172,7 @@ use self::overwrite::{is_pre_read_stale, needs_pre_read, set_pre_read_deadline};
 use self::read::{NextStep, ReadCoordinator};
 use self::replicate::Replicator;
 use self::timers::TimerKind;
-use self::write::{apply_write, covers_context, keeps_unread_value, merge_remote_item, validate_put};
+use self::write::{apply_write, covers_context, keeps_unread_value, merge_remote_item, origin_of, validate_put};
 use crate::env::{Destination, InjectedBug, Source};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, latch_full_failure};
 
@@ -228,6 +229,9 @@ impl RequestCoordinator {
         ordinary.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         let consistency = cx.env().admit_put(&frame.body)?;
         frame.body.consistency = consistency;
+        if !cx.env().view.formats.enables(GatedFix::UpdateFingerprint) {
+            frame.body.changes_hash = None;
+        }
         match cx.env_mut().route(source, &frame.body.address, &frame)? {
             // H7 (joining owners defer).
             Destination::Local(partition, hash) if !cx.env().should_forward(partition) => {
@@ -289,6 +293,7 @@ impl RequestCoordinator {
         let address = request.address.clone();
         let put = PutState {
             skips_values: request.mode.is_delete() && cx.uses_files(address.table().as_bytes()),
+            origin: origin_of(cx, &request, &context),
             request,
             context,
             read_quorum,

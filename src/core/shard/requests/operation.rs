@@ -20,7 +20,9 @@ use quorate_protocol::types::limits::REPLICAS_MAX;
 use quorate_protocol::types::{
     Address, ConflictPolicy, Consistency, Hlc, Instant, PartitionId, QuorumSize, Strictness, WallTime,
 };
-use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
+use quorate_protocol::version::{
+    CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector, WriteOrigin,
+};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, RequestBody, Step, WriteMode};
 
@@ -281,6 +283,8 @@ pub(crate) struct PutState {
     pub(crate) request: PutRequest,
     /// The context that the client sent.
     pub(crate) context: CausalContext,
+    /// The origin of the put's version, without the times that depend on its reads.
+    pub(super) origin: WriteOrigin,
     /// The quorum of the pre-read.
     pub(crate) read_quorum: Consistency<QuorumSize>,
     /// The node's purge epoch when the put began its latest pre-read.
@@ -325,6 +329,8 @@ pub(super) struct PreRead {
     pub(super) found: VersionVector,
     /// The highest timestamp in `found`. A concurrent write may replace that version before the put is applied.
     pub(super) latest: Hlc,
+    /// The [latest write time](Siblings::latest_write) in `found`.
+    pub(super) latest_write: Hlc,
     /// Whether `found` has a version that may have followed another attempt without bringing its receipt.
     pub(super) has_unconfirmed: bool,
 }
@@ -337,13 +343,20 @@ impl PreRead {
             !version.conflicts.replaceable && peer_vectors.iter().any(|vector| !vector.covers(version.dot))
         };
         let has_unconfirmed = item.versions().iter().any(is_unconfirmed);
-        Self { is_checked, found: item.context(), latest: item.hlc(), has_unconfirmed }
+        Self {
+            is_checked,
+            found: item.context(),
+            latest: item.hlc(),
+            latest_write: item.latest_write(),
+            has_unconfirmed,
+        }
     }
 
     /// Returns the state from which a pre-read is repeated. Its replies will be later than every version in `item`.
     pub(super) fn repeat(first: Option<&Self>, item: &Siblings) -> Self {
         let latest = first.map_or(Hlc::ZERO, |first| first.latest).max(item.hlc());
-        Self { is_checked: false, found: item.context(), latest, has_unconfirmed: false }
+        let latest_write = first.map_or(Hlc::ZERO, |first| first.latest_write).max(item.latest_write());
+        Self { is_checked: false, found: item.context(), latest, latest_write, has_unconfirmed: false }
     }
 }
 
@@ -378,8 +391,8 @@ impl PutStage {
 
 impl PutState {
     /// Returns the fingerprint that distinguishes a retry of this request from another request with the same write ID.
-    pub(super) fn fingerprint(&self) -> RequestFingerprint {
-        RequestFingerprint::new(self.request.checksum, self.context.fingerprint())
+    pub(super) const fn fingerprint(&self) -> RequestFingerprint {
+        self.origin.fingerprint()
     }
 
     /// Returns the start of the restore or import if this is a restoring put (see `write_order`).
@@ -585,6 +598,8 @@ impl ForwardedRequest {
         let header = Header::new(self.kind, correlation, remaining_ms(now, self.deadline), env.view.layout.id());
         let header = header.with_purge_epoch(env.purge.epoch).with_receipt_key(self.receipt_key);
         let header = if self.omits_tombstones { header.without_tombstones() } else { header };
+        let keeps_expiry = matches!(&self.body, RequestBody::Put(put) if put.keeps_expiry);
+        let header = if keeps_expiry { header.with_kept_expiry() } else { header };
         let is_repeat = self.kind.is_write() && (self.attempted || !self.open_attempts.is_empty());
         if is_repeat { header.as_repeat() } else { header }
     }

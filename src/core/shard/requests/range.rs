@@ -656,8 +656,9 @@ impl RangeCoordinator {
                     let revision = item.register().is_some().then(|| Revision::new(item.hlc().to_bits()).to_token());
                     let mut visible = item.into_visible(cx.now().wall_time).with_policy(policy);
                     visible.live.iter_mut().for_each(|version| query.trim_value(&last_sort_key, version));
+                    let context = visible.context.for_formats(cx.env().view.formats);
                     GetReply {
-                        token: revision.unwrap_or_else(|| signer.token(&visible.context, item_sort)),
+                        token: revision.unwrap_or_else(|| signer.token(&context, item_sort)),
                         versions: visible.live,
                         horizon: Hlc::ZERO,
                     }

@@ -26,7 +26,8 @@ pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -
         // The reply is charged for its values, so they must not keep the hidden ones of their record in memory.
         visible.live.iter_mut().for_each(|version| version.value = version.value.to_vec().into());
     }
-    let token = visible.context.to_token(&operation.address, &cx.env().view.token_keys);
+    let token =
+        visible.context.for_formats(cx.env().view.formats).to_token(&operation.address, &cx.env().view.token_keys);
     let has_local_copy = quorum.is_counted(operation.local_slot) && quorum.copy_of(operation.local_slot).is_some();
     let horizon = if has_local_copy && has_all_history(cx, operation) { cx.env().purge.horizon } else { Hlc::ZERO };
     let reply = GetReply { token, versions: visible.live, horizon };

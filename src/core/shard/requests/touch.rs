@@ -1,14 +1,15 @@
 //! Touches: puts that change the expiry of an item's live versions and nothing else.
 //!
-//! After a strict pre-read, the coordinator sets the expiry of each live version and raises its touch count, by which
-//! replicas merge the expiry. The version keeps its dot and timestamp, so a write that replaces it does so with or
+//! After a strict pre-read, the coordinator sets the expiry of each live version, with a timestamp by which replicas
+//! merge the expiry. The version keeps its dot and its own timestamp, so a write that replaces it does so with or
 //! without the touch: I8 (deletes are permanent). `src/docs/internals/deletes.md` lists the rules.
 //!
 //! # Limitations
 //!
-//! A touch changes only the versions that its coordinator has read. An attempt that missed its quorum stays concurrent
-//! with later touches until they have read it, and can win over them.
+//! A touch changes only the versions that its coordinator has read, and those that have kept an earlier expiry. An
+//! attempt that is delayed on its way is stamped when it arrives, and can win over a later touch.
 
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::types::{Expiry, WallTime};
 use quorate_protocol::version::{CausalContext, Dot, Siblings, Version};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
@@ -51,7 +52,11 @@ pub(super) fn apply_touch(
     if cx.env().has_bug(InjectedBug::ExpiryBelowCut) {
         expires_at = requested;
     }
-    let Some(mut dot) = item.touch(now, expires_at) else {
+    let touched = match cx.env().view.formats.enables(GatedFix::LastTouch) {
+        true => item.touch(now, arrival.max(cut), expires_at),
+        false => item.touch_by_count(now, expires_at),
+    };
+    let Some(mut dot) = touched else {
         return Err(Failure::new(FailureCode::Conflict, "cannot change the expiry: the item has no value"));
     };
     if cx.env().has_bug(InjectedBug::TouchMintsDot) {

@@ -9,11 +9,13 @@
 //!
 //! Steps 2 to 4 run while the shard handles a single input, so no other write to the item can come between them.
 
+use bytes::Bytes;
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use quorate_protocol::types::{Address, Expiry, Hlc, TableClass, WallTime};
 use quorate_protocol::version::{
-    CausalContext, ConflictFlags, Dot, Lifetime, Receipt, RequestFingerprint, Siblings, VectorEntry, Version,
-    VersionVector, WriteOrigin, checksum,
+    CausalContext, ConflictFlags, Dot, Lifetime, OriginKind, Receipt, RequestFingerprint, Siblings, VectorEntry,
+    Version, VersionVector, WriteOrigin, checksum,
 };
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
 
@@ -44,6 +46,29 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
     }
     CausalContext::from_token(&request.token, &request.address, &cx.env().view.token_keys)
         .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
+}
+
+/// Returns the origin of a request's version, without the times that depend on its reads.
+pub(super) fn origin_of(cx: &ShardContext<'_>, request: &PutRequest, context: &CausalContext) -> WriteOrigin {
+    let kind = match (request.mode, request.changes_hash) {
+        _ if !cx.env().view.formats.enables(GatedFix::UpdateFingerprint) => OriginKind::Unknown,
+        (WriteMode::Patch, Some(changes_hash)) => OriginKind::Update { changes_hash },
+        (WriteMode::Patch, None) => OriginKind::Unknown,
+        _ => OriginKind::Put,
+    };
+    WriteOrigin { context_hash: context.fingerprint(), kind, ..WriteOrigin::new(request.write_id, request.checksum) }
+}
+
+/// Returns the token for the reply to a write that has left `item` with the version `dot`.
+pub(super) fn reply_token(
+    cx: &ShardContext<'_>,
+    address: &Address,
+    context: &CausalContext,
+    dot: Dot,
+    item: &Siblings,
+) -> Bytes {
+    let view = &cx.env().view;
+    context.after_write(dot, item).for_formats(view.formats).to_token(address, &view.token_keys)
 }
 
 pub(crate) fn validate_value_size(cx: &ShardContext<'_>, address: &Address, value: &[u8]) -> Result<(), Failure> {
@@ -143,7 +168,7 @@ pub(super) fn apply_write(
     };
     let partition = operation.partition;
     let key = operation.key.clone();
-    let token = context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
+    let token = reply_token(cx, &operation.address, &context, dot, item);
     let versions = live_version_count(item, cx.now().wall_time);
     operation.request.put_mut().stage = PutStage::Minted { dot, token, versions };
     operation.start_write_quorum(cx.env());
@@ -197,19 +222,26 @@ fn add_version(
         return Err(failure);
     }
     let replaceable = order.is_replaceable();
+    let formats = cx.env().view.formats;
+    let mut origin = WriteOrigin { preserved_time, ..put.origin };
+    if request.mode.is_delete() && formats.enables(GatedFix::DeleteTimestamp) {
+        origin.kind = OriginKind::Delete { seen_until: order.seen_until(item, hlc) };
+    }
     let is_contended = order.replaces_concurrent(item);
     item.replace(hlc, |version| order.replaces(version) && !context.covers(version.dot));
     cx.env_mut().counters.concurrent_overwrites += u64::from(is_contended);
     let dot = cx.mint(operation.partition, &operation.key, existing);
     let expires_at = resolve_expiry(cx, request, arrival);
-    let context_hash = put.context.fingerprint();
+    // Without a context, there is no read whose expiry the write could keep.
+    let keeps_expiry = request.keeps_expiry && !request.mode.is_delete() && !put.context.is_empty();
+    let kept_since = (keeps_expiry && formats.enables(GatedFix::LastTouch)).then(|| put.context.lifetime_start());
     let version = Version {
         dot,
         value: request.value.clone(),
         tombstone: request.mode.is_delete(),
         hlc,
-        origin: WriteOrigin { write_id: request.write_id, checksum: request.checksum, context_hash, preserved_time },
-        lifetime: Lifetime::until(expires_at),
+        origin,
+        lifetime: Lifetime { kept_since, ..Lifetime::until(expires_at) },
         conflicts: ConflictFlags { policy_flipped: policy != initial_policy, replaceable },
     };
     item.put(context, version, initial_policy);

@@ -190,6 +190,22 @@ impl<'a> WriteOrder<'a> {
         next_timestamp(self.time, latest, self.policy)
     }
 
+    /// Returns the latest write time that a delete with the timestamp `hlc` has seen, in its context, its pre-read or
+    /// `item`.
+    ///
+    /// `hlc` itself would also remove the acknowledged changes that a delete with an old context has never seen.
+    pub(super) fn seen_until(&self, item: &Siblings, hlc: Hlc) -> Hlc {
+        if self.env.has_bug(InjectedBug::DeleteUntilOwnTime) {
+            return hlc;
+        }
+        let replaced = item.versions().iter().filter(|version| self.replaces(version)).map(Version::latest_write);
+        if self.env.has_bug(InjectedBug::DeleteForgetsReplaced) {
+            return replaced.max().unwrap_or_default();
+        }
+        let pre_read = if self.put.request.mode.reads_first() { self.put.stage.checked_pre_read() } else { None };
+        replaced.chain(pre_read.map(|pre_read| pre_read.latest_write)).fold(self.put.context.latest_write(), Hlc::max)
+    }
+
     /// Returns whether concurrent overwrites may replace the attempt's version.
     pub(super) fn is_replaceable(&self) -> bool {
         let is_checked = self.put.stage.checked_pre_read().is_some();

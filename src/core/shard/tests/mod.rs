@@ -48,6 +48,7 @@ mod timelines;
 mod touch;
 mod transfer;
 mod ttl;
+mod updates;
 mod vector_pruning;
 mod write_queue;
 

@@ -77,6 +77,10 @@ impl ItemState {
             hash.update(&version.lifetime.expires_at.as_millis().to_be_bytes());
         }
         let context = CausalContext::from_unverified_token(&item.token).unwrap_or_default();
+        // A concurrent delete changes a record, but none of its values.
+        if let Some(until) = context.times.deleted_until.filter(|_| !item.versions.is_empty()) {
+            hash.update(&until.to_bits().to_be_bytes());
+        }
         Self { context, revision, hash: hash.digest() }
     }
 

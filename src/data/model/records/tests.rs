@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
-use quorate_protocol::types::WallTime;
+use quorate_protocol::types::{Address, Expiry, WallTime};
+use quorate_protocol::version::ContextTimes;
 
 use super::*;
 
@@ -377,4 +378,48 @@ fn merge_time_does_not_grow_with_the_number_of_siblings() {
     let few = time(4);
     let many = time(4_096);
     assert!(many < 10 * few, "{many:?} for many siblings, {few:?} for a few");
+}
+
+/// Returns the token of a read that has found a delete of the writes up to `stamp`.
+fn token_after_delete(stamp: WriteStamp) -> Bytes {
+    let times = ContextTimes { deleted_until: Some(stamp.hlc), ..ContextTimes::default() };
+    let address = Address::new("t".into(), "k".into(), Bytes::new()).unwrap();
+    CausalContext { times, ..CausalContext::default() }.to_unsigned_token(&address)
+}
+
+fn setting(name: &str) -> RecordUpdate {
+    let mut update = RecordUpdate::default();
+    update.set(name, 1);
+    update
+}
+
+#[test]
+fn i49_update_that_overlaps_a_delete_keeps_only_its_own_changes() {
+    let names = |record: Attributes| to_map(&record).into_keys().collect::<Vec<_>>();
+    let first = setting("email").encode_blind().unwrap();
+    let update = setting("seen").apply_to(&Attributes::read([(stamp(1, 1), &first)]).unwrap()).unwrap();
+    let update = (stamp(2, 2), &update);
+    let token = token_after_delete(stamp(1, 1));
+    assert_eq!(Attributes::read_item([update], &token).unwrap().map(names).unwrap(), ["seen"]);
+    assert_eq!(Attributes::read_item([update], &token_after_delete(stamp(2, 2))), Ok(None));
+
+    // Another update has replaced the tombstone before it met the first one.
+    let next = setting("new").apply_to(&DeletedAttributes::of(&token).to_record()).unwrap();
+    assert_eq!(names(Attributes::read([update, (stamp(3, 3), &next)]).unwrap()), ["new", "seen"]);
+
+    let saved = DeletedAttributes::of(&token).remove_from(update.into()).unwrap();
+    assert_eq!(names(Attributes::read([(stamp(2, 9), &saved)]).unwrap()), ["seen"]);
+    assert_eq!(DeletedAttributes::of(&token).remove_from((stamp(1, 1), &first).into()), None);
+    let plain = Bytes::from("plain");
+    assert_eq!(DeletedAttributes::of(&token).remove_from((stamp(1, 1), &plain).into()), Some(plain));
+}
+
+#[test]
+fn changes_hash_is_pinned_and_covers_names_values_and_the_ttl() {
+    let mut removal = RecordUpdate::default();
+    removal.remove("a");
+    let hashes = [setting("a"), setting("b"), removal].map(|update| update.changes_hash(None));
+    let with_ttl = setting("a").changes_hash(Some(Expiry::EXPLICIT_NEVER));
+    assert_eq!(hashes.into_iter().chain([with_ttl]).collect::<BTreeSet<_>>().len(), 4);
+    assert_eq!(hashes[0], 10_220_169_696_049_259_335);
 }

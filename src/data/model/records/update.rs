@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WriteId, backoff};
-use quorate_protocol::wire::{FailureCode, PutReply, WriteMode};
+use quorate_protocol::wire::{FailureCode, PutReply, PutRequest, WriteMode};
+use xxhash_rust::xxh3::Xxh3Default;
 
-use super::{Attributes, RecordError, RecordUpdate};
+use super::{AttributeValue, Attributes, DeletedAttributes, RecordError, RecordUpdate};
 use crate::expiry::{Ttl, kept_expiry, request_expiry};
 use crate::item_store::{Attempt, QuorumOptions, TimedItemStore};
 
@@ -35,6 +36,7 @@ fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
 struct PreparedUpdate {
     value: Bytes,
     expires_at: Expiry,
+    keeps_expiry: bool,
     mode: WriteMode,
     token: Bytes,
 }
@@ -59,6 +61,7 @@ impl RecordUpdate {
         let deadline = items.instant().after(timeout);
         let mut quorum = if self.replace { quorum.for_timestamped(write_id, items.now()) } else { quorum };
         let requested = ttl.is_some().then(|| request_expiry(ttl, || items.now())).transpose()?;
+        let changes_hash = (!self.replace).then(|| self.changes_hash(requested));
         let mut attempt = supplied.unwrap_or(Attempt::First);
         // Many updates of one large record can fill the queues between its owners, so that quorums fail immediately.
         let may_be_congested = |error: &I::Error, delay: Duration| {
@@ -86,10 +89,10 @@ impl RecordUpdate {
                 Err(error) => return Err(indeterminate.unwrap_or(error)),
                 Ok(prepared) => prepared,
             };
-            let PreparedUpdate { value, expires_at, mode, token } = prepared.clone();
+            let PreparedUpdate { value, expires_at, keeps_expiry, mode, token } = prepared.clone();
             let is_blind = mode == WriteMode::Patch && token.is_empty() && quorum.strictness == Strictness::Sloppy;
             let request = quorum.put((record.clone(), write_id), mode, (value, expires_at), token);
-            let error = match items.put_attempt(request, attempt).await {
+            let error = match items.put_attempt(PutRequest { keeps_expiry, changes_hash, ..request }, attempt).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
@@ -122,6 +125,22 @@ impl RecordUpdate {
         }
     }
 
+    /// Returns the hash that distinguishes a retry of this update from another update with the same write ID.
+    ///
+    /// Nodes store it, so it must not change between releases.
+    pub(super) fn changes_hash(&self, requested: Option<Expiry>) -> u64 {
+        let mut hash = Xxh3Default::new();
+        hash.update(&requested.unwrap_or(Expiry::NEVER).as_millis().to_be_bytes());
+        for (name, value) in &self.by_name {
+            // JSON is never empty.
+            for text in [name.as_str(), value.as_ref().map_or("", AttributeValue::as_json)] {
+                hash.update(&(text.len() as u64).to_be_bytes());
+                hash.update(text.as_bytes());
+            }
+        }
+        hash.digest()
+    }
+
     /// Returns the put that applies this update, reading the current attributes first if necessary.
     async fn prepare<I: TimedItemStore<Error: From<RecordError>>>(
         &self,
@@ -133,19 +152,21 @@ impl RecordUpdate {
     ) -> Result<PreparedUpdate, I::Error> {
         let without_read = |value, mode| {
             let expires_at = requested.unwrap_or(Expiry::NEVER);
-            PreparedUpdate { value, expires_at, mode, token: Bytes::new() }
+            PreparedUpdate { value, expires_at, keeps_expiry: false, mode, token: Bytes::new() }
         };
         if self.replace {
             return Ok(without_read(self.apply_to(&Attributes::default())?, WriteMode::Replace));
         }
         match items.with_timeout(read_timeout(timeout, quorum.strictness)).get(quorum.get(record.clone())).await {
             Ok(read) => {
-                let mut current = Attributes::read(&read.versions)?;
+                let found = Attributes::read_item(&read.versions, &read.token)?;
+                let keeps_expiry = requested.is_none() && found.is_some();
+                let expires_at = requested.unwrap_or_else(|| kept_expiry(found.as_ref().map(Attributes::expires_at)));
+                // This write replaces the tombstones, so it must pass their deletes on.
+                let mut current = found.unwrap_or_else(|| DeletedAttributes::of(&read.token).to_record());
                 current.purge(read.horizon);
-                let kept = kept_expiry((!read.versions.is_empty()).then(|| current.expires_at()));
-                let expires_at = requested.unwrap_or(kept);
                 let value = self.apply_to(&current)?;
-                Ok(PreparedUpdate { value, expires_at, mode: WriteMode::Patch, token: read.token })
+                Ok(PreparedUpdate { value, expires_at, keeps_expiry, mode: WriteMode::Patch, token: read.token })
             }
             // The owners are unreachable. Fallback nodes store the change as a sibling, which a later read merges.
             Err(error) if I::is_unavailable(&error) && quorum.strictness == Strictness::Sloppy => {

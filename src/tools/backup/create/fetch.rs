@@ -92,7 +92,7 @@ impl PendingEntry {
         if self.is_lww {
             reply.versions = reply.versions.into_iter().max_by_key(Version::precedence).into_iter().collect();
         }
-        let mut versions = Versions::from(reply);
+        let mut versions = Versions::from(reply).without_deleted_attributes();
         if self.address.table().dynamodb_id().is_some() {
             versions.values.retain_mut(|value| transactions.keep_image(&mut value.bytes));
         }

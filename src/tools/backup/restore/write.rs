@@ -97,7 +97,7 @@ impl EntryWriter<'_> {
         }
         let mut context = Context::none();
         if self.target.has_records || existing != ExistingPolicy::Refuse {
-            let found = Box::pin(cluster.read(self.address)).await?;
+            let found = Box::pin(cluster.read(self.address)).await?.without_deleted_attributes();
             let is_found = |value: &StoredValue| found.values.iter().any(|version| self.matches(value, version));
             let is_subset = found.values.iter().all(|version| values.iter().any(|value| self.matches(value, version)));
             if is_subset && values.iter().all(is_found) {

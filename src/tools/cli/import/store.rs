@@ -84,7 +84,7 @@ pub(super) async fn store(
         // The cluster deduplicates by write ID, so no read is needed.
         ExistingPolicy::Add => None,
         ExistingPolicy::Replace | ExistingPolicy::Skip => {
-            let read = client.get(item.address().clone()).send().await?;
+            let read = client.get(item.address().clone()).send().await?.without_deleted_attributes();
             let is_ours = |id| read.values.iter().any(|value| value.write_id == id);
             counts.already_stored = item.versions.iter().filter(|version| is_ours(version.write_id)).count() as u64;
             if counts.already_stored == 0 && options.existing == ExistingPolicy::Skip && !read.is_absent() {

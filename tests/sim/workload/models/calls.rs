@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_history::Quorum;
 use quorate_history::models::{Action, Call, Changes};
+use quorate_model::expiry::Ttl;
 use quorate_model::item_store::{Attempt, ItemStore as _, QuorumOptions};
 use quorate_model::objects::Invocation;
 use quorate_model::records::{AttributeValue, Attributes, RecordUpdate};
@@ -26,7 +27,7 @@ use crate::checkers::black_box::lists_majority;
 use crate::checkers::excuses::{ClientWrite, WriteKind};
 use crate::checkers::models::{COLUMN_VERSIONS, ModelKey};
 use crate::node::WALL_START_MS;
-use crate::options::SimOptions;
+use crate::options::{CLOCK_SKEW_MS_MAX_WITH_TTL, SimOptions};
 use crate::rng::SimRng;
 use crate::workload::http::{FOLLOW_UP_CHANCE, IdStyle};
 use crate::workload::item_store::{RequestFailed, SimItemStore};
@@ -37,6 +38,8 @@ const FIELDS: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of attempts of a write with an ID that an HTTP client makes.
 const ATTEMPTS_MAX: u32 = 4;
+/// The range of the TTLs of records that outlive the run, in milliseconds.
+const LONG_TTL_MS: (u64, u64) = (86_400_000, 172_800_000);
 /// The interval at which the holder of a lock checks its lease.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -64,9 +67,16 @@ pub(super) struct Application {
 impl Application {
     /// Makes a random call.
     pub(super) async fn call(mut self) -> Result<(), RequestFailed> {
-        match self.key.model {
+        let model = self.key.model;
+        match model {
             Model::Lock => self.hold_lock(Duration::from_secs(1)).await,
+            Model::Record if self.key.call_count() == 0 && self.chance_of_ttl(self.options.load.models.short_lived) => {
+                self.create_short_lived().await
+            }
             _ if self.rng.chance(400_000) => self.read().await,
+            Model::Record if self.has_fixes() && self.rng.chance(self.options.load.models.reused_ids) => {
+                self.reuse_id().await
+            }
             // Concurrent calls through one store share a write.
             Model::Update => join_all((0..self.rng.between(1, 3)).map(|_| self.append())).await.into_iter().collect(),
             Model::Record | Model::Set | Model::Row | Model::Column | Model::Object => self.write().await,
@@ -78,9 +88,12 @@ impl Application {
         let began = self.now();
         let page_size = self.rng.pick(&[2, 100]);
         let address = self.key.address.clone();
+        let mut expiry = None;
         let action = match self.key.model {
             Model::Record => {
-                let attributes = Attributes::read(&self.store.get(self.quorum().get(address)).await?.versions)?;
+                let read = self.store.get(self.quorum().get(address)).await?;
+                let attributes = Attributes::read_item(&read.versions, &read.token)?.unwrap_or_default();
+                expiry = attributes.expires_at().map(WallTime::as_millis);
                 let fields = attributes.iter().map(|(name, value)| (parse(name), parse(value.as_json())));
                 Action::ReadFields(fields.collect())
             }
@@ -99,7 +112,55 @@ impl Application {
             }
             Model::Lock => return self.hold_lock(TIMEOUT).await,
         };
-        self.end(self.begin(action, began));
+        self.end(self.begin_with_expiry(action, expiry, began));
+        Ok(())
+    }
+
+    /// Returns whether the run has format level 5 throughout. Below it, an update can undo a touch or a delete, and
+    /// reuse a write ID.
+    fn has_fixes(&self) -> bool {
+        !self.options.has_upgrade()
+    }
+
+    /// Returns whether a call sets a TTL, which only records have.
+    fn chance_of_ttl(&mut self, probability: u32) -> bool {
+        let has_close_clocks = self.options.nemesis.clock_skew_ms_max <= CLOCK_SKEW_MS_MAX_WITH_TTL;
+        self.key.model == Model::Record && self.has_fixes() && has_close_clocks && self.rng.chance(probability)
+    }
+
+    /// Returns a random expiry time whose TTL is in this range of milliseconds.
+    fn expiry_within(&mut self, (min, max): (u64, u64)) -> u64 {
+        WALL_START_MS.cast_unsigned() + self.now() / 1_000 + self.rng.between(min, max)
+    }
+
+    /// Creates a record that is about to expire, and extends it while other clients update it.
+    async fn create_short_lived(mut self) -> Result<(), RequestFailed> {
+        self.key.is_short_lived.set(true);
+        let skew = self.options.nemesis.clock_skew_ms_max;
+        let expiry = self.expiry_within((skew + 50, skew + 1_000));
+        self.write_until(replacement(0, 0), Some(expiry)).await?;
+        self.write_with_retries(Action::Touch).await.map(drop)
+    }
+
+    /// Sends an update with the ID of an acknowledged write that has left a receipt. It must be refused or applied.
+    async fn reuse_id(mut self) -> Result<(), RequestFailed> {
+        let write_id = Some(self.store.new_write_id());
+        let field = self.rng.index(FIELDS);
+        for may_replace in [true, false] {
+            let value = self.key.call_count();
+            let action = match may_replace && self.rng.chance(300_000) {
+                true => replacement(field, value),
+                false => Action::Patch([(field, Some(value))].into()),
+            };
+            let call = self.begin(action.clone(), self.now());
+            let write = WriteAttempt { call, action, strictness: self.strictness, write_id, attempt: Attempt::Repeat };
+            match self.try_write(write).await {
+                Err(RequestFailed(FailureCode::Conflict)) if !may_replace => {
+                    self.key.history.borrow_mut().calls[call].action = Action::Refused(call);
+                }
+                reply => self.acknowledge(call, &reply?),
+            }
+        }
         Ok(())
     }
 
@@ -130,18 +191,40 @@ impl Application {
     async fn write(mut self) -> Result<(), RequestFailed> {
         let field = self.rng.index(FIELDS);
         let action = self.choose_write(field, self.options.load.models.removals);
+        // A later write would hide what the updates that overlap this delete leave after the purge.
+        if self.key.model == Model::Record && action == Action::Delete && self.rng.chance(300_000) {
+            self.key.is_retired.set(true);
+        }
         if self.write_with_retries(action).await? && self.rng.chance(FOLLOW_UP_CHANCE) {
             self.key.is_retired.set(self.key.is_retired.get() || self.rng.chance(500_000));
-            let is_delete = self.key.model != Model::Set && self.rng.chance(400_000);
+            let is_delete = self.key.model != Model::Set && self.may_delete() && self.rng.chance(400_000);
             let action = if is_delete { Action::Delete } else { self.choose_write(field, 500_000) };
             self.write_with_retries(action).await?;
         }
         Ok(())
     }
 
+    fn may_delete(&self) -> bool {
+        self.key.model != Model::Record || self.has_fixes()
+    }
+
     /// Makes one call, and returns whether it was acknowledged on a retry.
     async fn write_with_retries(&mut self, action: Action) -> Result<bool, RequestFailed> {
-        let is_sloppy = self.key.model != Model::Object && self.rng.chance(self.options.load.models.sloppy);
+        let has_ttl = match action {
+            Action::Touch => true,
+            Action::Write(_) => self.chance_of_ttl(2 * self.options.load.models.expiring),
+            Action::Patch(_) => self.chance_of_ttl(self.options.load.models.expiring / 4),
+            _ => false,
+        };
+        let expiry = has_ttl.then(|| self.expiry_within(LONG_TTL_MS));
+        self.write_until(action, expiry).await
+    }
+
+    /// Like [`Self::write_with_retries`], with the expiry time that the call sets.
+    async fn write_until(&mut self, action: Action, expiry: Option<u64>) -> Result<bool, RequestFailed> {
+        // An update that cannot read its record hides the start of the lifetime from the next one.
+        let is_strict = self.key.model == Model::Object || action == Action::Touch || self.key.is_short_lived.get();
+        let is_sloppy = !is_strict && self.rng.chance(self.options.load.models.sloppy);
         self.strictness = if is_sloppy { Strictness::Sloppy } else { Strictness::Strict };
         // A delete of cells has no write ID of its own, so a second attempt would be another call.
         let has_id = match &action {
@@ -149,7 +232,7 @@ impl Application {
             Action::Delete => matches!(self.key.model, Model::Record | Model::Object),
             _ => true,
         };
-        let call = self.begin(action.clone(), self.now());
+        let call = self.begin_with_expiry(action.clone(), expiry, self.now());
         let mut write =
             WriteAttempt { call, action, strictness: self.strictness, write_id: None, attempt: Attempt::First };
         let Some(http) = self.http.clone() else {
@@ -217,15 +300,16 @@ impl Application {
     fn choose_write(&mut self, field: usize, removals: u32) -> Action {
         let unique = self.key.call_count();
         let value = (!self.rng.chance(removals)).then_some(unique);
+        if self.chance_of_ttl(self.options.load.models.expiring) {
+            return Action::Touch;
+        }
         match self.key.model {
             Model::Set => Action::Write([(field, value.and(Some(0)))].into()),
             Model::Object if value.is_none() => Action::Delete,
             Model::Object if self.rng.chance(200_000) => Action::Create(unique),
             Model::Object => Action::Write([(0, value)].into()),
-            _ if value.is_none() && self.rng.chance(300_000) => Action::Delete,
-            Model::Record if value.is_none() && self.rng.chance(300_000) => {
-                Action::Write((0..FIELDS).map(|other| (other, (other == field).then_some(unique))).collect())
-            }
+            _ if value.is_none() && self.may_delete() && self.rng.chance(300_000) => Action::Delete,
+            Model::Record if value.is_none() && self.rng.chance(300_000) => replacement(field, unique),
             Model::Record if self.rng.chance(200_000) => {
                 Action::Patch([(field, value), ((field + 1) % FIELDS, Some(unique))].into())
             }
@@ -237,12 +321,14 @@ impl Application {
 
     async fn try_write(&self, write: WriteAttempt) -> WriteResult {
         let WriteAttempt { call, action, strictness, write_id, attempt } = write;
-        let began = self.key.history.borrow().calls[call].began;
+        let Call { began, expiry, .. } = self.key.history.borrow().calls[call];
         let supplied = write_id.and(Some(attempt));
         let write_id = write_id.unwrap_or_else(|| self.store.new_write_id());
         let kind = match action {
             Action::Patch(_) => WriteKind::RecordUpdate,
             Action::Write(_) if self.key.model == Model::Row => WriteKind::OnlyCell,
+            Action::Delete if self.key.model == Model::Record => WriteKind::RecordDelete,
+            Action::Touch => WriteKind::Touch,
             Action::Append(_) => WriteKind::Cell,
             _ => WriteKind::Replacement,
         };
@@ -256,10 +342,17 @@ impl Application {
             (Model::Record, Action::Patch(changes) | Action::Write(changes)) => {
                 let mut update = record_update(changes);
                 update.replace = matches!(action, Action::Write(_));
+                let ttl = expiry.map(|end| Ttl::Until(WallTime::from_millis(end)));
                 update
-                    .write(&self.store, (address, write_id), supplied, quorum, None, TIMEOUT)
+                    .write(&self.store, (address, write_id), supplied, quorum, ttl, TIMEOUT)
                     .await
                     .map(WriteReply::Put)
+            }
+            (Model::Record, Action::Touch) => {
+                let expires_at = expiry.and_then(Expiry::from_millis).expect("a touch has an expiry time");
+                let request =
+                    quorum.put((address, write_id), WriteMode::Touch, (Bytes::new(), expires_at), Bytes::new());
+                self.store.put(request).await.map(WriteReply::Put)
             }
             (Model::Record, Action::Delete) => {
                 let empty = (Bytes::new(), Expiry::NEVER);
@@ -350,8 +443,12 @@ impl Application {
 
     /// Adds a call to the history, and returns its index.
     fn begin(&self, action: Action, began: u64) -> usize {
+        self.begin_with_expiry(action, None, began)
+    }
+
+    fn begin_with_expiry(&self, action: Action, expiry: Option<u64>, began: u64) -> usize {
         let quorum = if self.strictness == Strictness::Strict { Quorum::Strict } else { Quorum::Sloppy };
-        self.key.history.borrow_mut().calls.push(Call::new(action, quorum, began));
+        self.key.history.borrow_mut().calls.push(Call { expiry, ..Call::new(action, quorum, began) });
         self.key.call_count() - 1
     }
 
@@ -371,6 +468,11 @@ impl Application {
     fn row(&self) -> RowStore<SimItemStore> {
         RowStore { items: self.store.clone(), row: self.key.address.clone(), quorum: self.quorum() }
     }
+}
+
+/// Returns a write that replaces a record with one attribute.
+fn replacement(field: usize, value: usize) -> Action {
+    Action::Write((0..FIELDS).map(|other| (other, (other == field).then_some(value))).collect())
 }
 
 fn record_update(changes: &Changes) -> RecordUpdate {

@@ -23,7 +23,7 @@ use futures_util::future::{BoxFuture, LocalBoxFuture};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::register::{Condition, ReceiptKey};
 use quorate_protocol::types::{Address, Instant, Strictness, WallTime, WriteId};
-use quorate_protocol::version::checksum;
+use quorate_protocol::version::{JoinBug, checksum};
 use quorate_protocol::wire::WriteMode;
 
 use self::calls::Application;
@@ -342,6 +342,8 @@ fn inject_bug(bug: Option<SimBug>, request: &mut ItemRequest) {
             put.mode = WriteMode::Replace;
             put.token.clear();
         }
+        // The bug needs a client that sends no hash, so that the attempts of an update differ in their fingerprints.
+        (Some(SimBug::Join(JoinBug::MatchReceiptByBytes)), ItemRequest::Put(put, _)) => put.changes_hash = None,
         (Some(SimBug::KeepRemovedValue | SimBug::KeepDeletedCell), ItemRequest::Put(put, _))
             if put.mode.is_delete() =>
         {

@@ -9,7 +9,7 @@ use crate::workload::registers::options::RegisterOptions;
 /// A data model that has its own simulated clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Model {
-    /// A record whose attributes are set, removed and replaced.
+    /// A record whose attributes are set, removed and replaced, and which is touched and deleted.
     Record,
     /// A set of values.
     Set,
@@ -59,6 +59,12 @@ pub struct ModelOptions {
     pub burst_interval_ms: u64,
     /// The probability that a write removes something.
     pub removals: u32,
+    /// The probability that a write to a record is a touch, and also that any other sets a TTL.
+    pub expiring: u32,
+    /// The probability that a record starts with a TTL that ends during the run.
+    pub short_lived: u32,
+    /// The probability that a client sends two different writes to a record with one ID.
+    pub reused_ids: u32,
     /// The probability that a write allows a sloppy quorum.
     pub sloppy: u32,
     /// The probability that a client crashes after a request, and also that it is suspended before its next step.
@@ -101,6 +107,9 @@ pub(crate) fn add_clients(options: &mut SimOptions) {
         client_faults: rng.pick(&[0, 2_000, 20_000]),
         attempt_timeout_ms: rng.pick(&[100, 400]),
         runs_jobs: false,
+        expiring: rng.pick(&[0, 100_000, 300_000]),
+        short_lived: rng.pick(&[0, 500_000]),
+        reused_ids: rng.pick(&[0, 50_000]),
     };
     if load.http.is_some() {
         // Few calls meet a fault, and a client that has met one waits for its timeout.

@@ -28,10 +28,10 @@ fn overwrite(item: &mut Siblings, version: Version, policy: ConflictPolicy) {
     item.close_receipts(stamp, policy, |_| true);
 }
 
-/// Generates the replicas of an item after writes, deletes, expiry and exchanges. With few `write_ids`, many writes are
-/// executed more than once.
+/// Generates the replicas of an item after writes, deletes, touches, expiry and exchanges. With few `write_ids`, many
+/// writes are executed more than once.
 fn any_replicas(write_ids: u128) -> impl Strategy<Value = ([Siblings; REPLICAS], ConflictPolicy)> {
-    let step = (0..REPLICAS, 0..8_usize, 0..write_ids, any::<[bool; 3]>());
+    let step = (0..REPLICAS, 0..11_usize, 0..write_ids, any::<[bool; 3]>());
     let steps = prop::collection::vec(step, 1..usize::try_from(STEPS).unwrap());
     (steps, prop_oneof![Just(KeepSiblings), Just(LastWriterWins)]).prop_map(|(steps, policy)| {
         let mut items = <[Siblings; REPLICAS]>::default();
@@ -49,6 +49,17 @@ fn any_replicas(write_ids: u128) -> impl Strategy<Value = ([Siblings; REPLICAS],
                     continue;
                 }
                 4 => (new.tombstone, new.value) = (true, Bytes::new()),
+                8 => {
+                    let now = WallTime::from_millis(time);
+                    items[at].touch(now, now, Expiry::from_millis(time + 5).unwrap());
+                    continue;
+                }
+                9 => new.lifetime = kept(time + 3, CausalContext::of(&items[at]).lifetime_start()),
+                10 => {
+                    new.tombstone = true;
+                    new.value = Bytes::new();
+                    new.origin.kind = OriginKind::Delete { seen_until: items[at].latest_write() };
+                }
                 5 => new.lifetime.expires_at = Expiry::from_millis(time + 3).unwrap(),
                 _ => {}
             }
@@ -102,7 +113,9 @@ proptest! {
         let item = joined(&a, &b, policy);
         let (after, horizon) = (purged(&item, horizon), stamp(horizon));
         for version in item.versions() {
-            prop_assert!(after.versions().contains(version) || version.tombstone && version.hlc < horizon);
+            let is_kept = |kept: &Version| kept.value == version.value && kept.touch_rank() == version.touch_rank();
+            let has_lost_no_value = version.tombstone || after.version(version.dot).is_some_and(is_kept);
+            prop_assert!(after.versions().contains(version) || version.hlc < horizon && has_lost_no_value);
         }
         for entry in item.vector().entries() {
             prop_assert!(after.vector().entries().contains(entry) || entry.stamp < horizon);

@@ -91,7 +91,7 @@ impl ShardContext<'_> {
         if item
             .versions()
             .iter()
-            .any(|version| version.lifetime.touch_count > 0 && known_rank(version.dot) != Some(version.touch_rank()))
+            .any(|version| version.lifetime.is_touched() && known_rank(version.dot) != Some(version.touch_rank()))
         {
             self.append_entry(key, FeedState::Unknown);
         }
