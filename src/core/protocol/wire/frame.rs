@@ -90,6 +90,9 @@ flags! {
     /// Returns whether this is the `Error` for an `Update` that arrived after its
     /// [`receiver_deadline`](super::UpdateRequest::receiver_deadline). Its sender may have an outdated clock sample.
     FLAG_LATE = 4096: reports_late_arrival, with_late_arrival;
+
+    /// Returns the value of [`keeps_expiry`](super::PutRequest::keeps_expiry) for a `Put`.
+    FLAG_KEEPS_EXPIRY = 0x2000: keeps_expiry, with_kept_expiry;
 }
 /// The flags that a client must not set.
 const FLAGS_NODES_ONLY: u16 = FLAG_FORWARDED

@@ -99,7 +99,7 @@ impl ShardContext<'_> {
     /// be wrong, or has yet to be compared.
     pub(crate) fn can_evaluate_expiry(&self, item: &Siblings) -> bool {
         self.env.clock_skew_ms(self.now).is_none() && !self.env.awaits_clock_sample()
-            || item.due_times().expiry.is_none()
+            || item.versions().iter().all(|version| version.tombstone || version.lifetime.expires_at.time().is_none())
     }
 
     /// Returns the time with which expiry times are compared.
@@ -128,6 +128,8 @@ impl ShardContext<'_> {
         let item = &mut stored.item;
         let cutoff = self.expiry_cutoff();
         let versions = item.versions().len();
+        // Purging lets a value that has kept its expiry expire, and an expiry leaves a tombstone to purge.
+        item.purge(self.env.purge.horizon);
         self.env.counters.values_expired += cutoff.map_or(0, |cutoff| item.expire(cutoff)) as u64;
         item.purge(self.env.purge.horizon);
         if self.env.has_bug(InjectedBug::PurgeRecentPromise) && item.versions().len() < versions {
