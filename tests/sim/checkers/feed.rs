@@ -60,6 +60,8 @@ pub(crate) struct FeedHistory {
     lost_until: BTreeMap<u16, u64>,
     /// The nodes that have discarded their logs since they started.
     discarded_on: BTreeSet<u16>,
+    /// The write-offs that each node has seen, as the member and the time at which it went out.
+    seen_write_offs: BTreeMap<u16, BTreeSet<(NodeId, u64)>>,
     /// Whether a layout has had a single node, whose writes are in no other log.
     has_had_single_node: bool,
     /// The nodes that have not been in any layout yet. Watches learn of them only then, as if they had just joined.
@@ -73,6 +75,7 @@ impl FeedHistory {
             writes: BTreeMap::new(),
             lost_until: BTreeMap::new(),
             discarded_on: BTreeSet::new(),
+            seen_write_offs: BTreeMap::new(),
             has_had_single_node: false,
             future_members,
         }
@@ -120,9 +123,11 @@ pub(crate) fn observe_nodes(sim: &mut SimCluster) {
         {
             history.record_loss(node_idx, sim.now);
         }
-        for (member, _) in node.view.layout.written_off() {
-            let index = (0..sim.options.nodes).find(|index| node_id(*index) == member);
-            history.record_loss(index.expect("a layout names only simulated nodes"), sim.now);
+        for (member, since_ms) in node.view.layout.written_off() {
+            if history.seen_write_offs.entry(node_idx).or_default().insert((member, since_ms)) {
+                let index = (0..sim.options.nodes).find(|index| node_id(*index) == member);
+                history.record_loss(index.expect("a layout names only simulated nodes"), sim.now);
+            }
         }
         history.has_had_single_node |= node.view.layout.replica_set_size() == 1;
         if sim.metadata_changed_at == sim.now {
@@ -163,6 +168,10 @@ pub(crate) struct Mirror {
     first_checkpoint_at: Option<u64>,
     /// The nodes that had not replied by the first checkpoint.
     absent_nodes: BTreeSet<u16>,
+    /// The write-offs that the watch has been given ever since it began. They are no loss to this watch.
+    initial_write_offs: BTreeMap<NodeId, u64>,
+    /// The members of its other write-offs, which may be older than the watch if it began with an old layout.
+    later_write_offs: BTreeSet<NodeId>,
     /// The items as of the last saved checkpoint, and those that have changed since.
     saved: BTreeMap<usize, Delivery>,
     unsaved: BTreeMap<usize, Delivery>,
@@ -172,12 +181,14 @@ pub(crate) struct Mirror {
 }
 
 impl Mirror {
-    pub(crate) const fn new(now: u64, has_snapshot: bool) -> Self {
+    pub(crate) const fn new(now: u64, has_snapshot: bool, initial_write_offs: BTreeMap<NodeId, u64>) -> Self {
         Self {
             began_at: now,
             has_snapshot,
             first_checkpoint_at: None,
             absent_nodes: BTreeSet::new(),
+            initial_write_offs,
+            later_write_offs: BTreeSet::new(),
             saved: BTreeMap::new(),
             unsaved: BTreeMap::new(),
             run_began_at: now,
@@ -188,6 +199,19 @@ impl Mirror {
     pub(crate) fn record_first_checkpoint(&mut self, now: u64, absent_nodes: BTreeSet<u16>) {
         self.first_checkpoint_at = Some(now);
         self.absent_nodes = absent_nodes;
+    }
+
+    /// Records the write-offs that the watch is given. They lack a member that has returned, and a node with an old
+    /// layout reports too few.
+    pub(crate) fn observe_write_offs(&mut self, written_off: &BTreeMap<NodeId, u64>) {
+        self.initial_write_offs.retain(|member, since_ms| written_off.get(member) == Some(&*since_ms));
+        let later = written_off.keys().filter(|member| !self.initial_write_offs.contains_key(member));
+        self.later_write_offs.extend(later);
+    }
+
+    /// Records the reply of a member's log. The watch then reads that log, even if the member is written off.
+    pub(crate) fn observe_reply(&mut self, member: NodeId) {
+        self.initial_write_offs.remove(&member);
     }
 
     /// Keeps the changes so far, even if the user crashes.
@@ -206,7 +230,8 @@ impl Mirror {
     pub(crate) fn possible_losses(&self, sim: &SimCluster) -> usize {
         let is_lost = |node_idx: &u16| {
             sim.options.feed.is_trimmed()
-                || self.absent_nodes.contains(node_idx)
+                || self.absent_nodes.contains(node_idx) && !self.initial_write_offs.contains_key(&node_id(*node_idx))
+                || self.later_write_offs.contains(&node_id(*node_idx))
                 || sim.feed_history.lost_until.get(node_idx).is_some_and(|until| *until >= self.began_at)
         };
         (0..sim.options.nodes).filter(is_lost).count()

@@ -80,7 +80,7 @@ impl Watcher {
             table: TableName::new(rng.pick(tables).into()).expect("the table name is valid"),
             prefix: rng.pick(&["", "", "", "key-", "key-1"]).into(),
             starts_with_snapshot: rng.chance(sim.options.feed.snapshots),
-            mirror: Mirror::new(0, false),
+            mirror: Mirror::new(0, false, BTreeMap::new()),
             cursor: None,
             run: None,
             runs: 0,
@@ -147,6 +147,7 @@ impl Watcher {
         match (&response, request.log) {
             (ItemResponse::Changes(reply), Some((node, shard))) if reply.status != LogStatus::Off => {
                 run.missing_shards.entry(node).or_insert_with(|| (0..reply.shards).collect()).remove(&shard);
+                self.mirror.observe_reply(node_id(node));
             }
             // A client tries another node after a failed read, or when its connection breaks.
             (ItemResponse::Failed(_), log)
@@ -179,7 +180,9 @@ impl Watcher {
         if sim.declared_dead == Some(run.node) {
             run.node = random_member(sim);
         }
-        run.store.state().feed_cluster = Some(feed_cluster(sim, run.node));
+        let cluster = feed_cluster(sim, run.node);
+        self.mirror.observe_write_offs(&cluster.written_off);
+        run.store.state().feed_cluster = Some(cluster);
         let mut context = Context::from_waker(Waker::noop());
         loop {
             run.tasks.append(&mut run.store.state().spawned);
@@ -234,22 +237,24 @@ impl Watcher {
     }
 
     fn new_run(&mut self, sim: &mut SimCluster) -> WatchRun {
+        let is_late_quorum = sim.options.feed.script == Some(FeedScript::LateQuorum);
+        let node = if is_late_quorum { faults::C } else { random_member(sim) };
+        let cluster = feed_cluster(sim, node);
         let start = if let Some(text) = &self.cursor {
             sim.stats.feed.resumptions += 1;
             self.mirror.resume(sim.now);
+            self.mirror.observe_write_offs(&cluster.written_off);
             WatchStart::Cursor(text.parse().expect("the cursor of a checkpoint is valid"))
         } else {
-            self.mirror = Mirror::new(sim.now, self.starts_with_snapshot);
+            self.mirror = Mirror::new(sim.now, self.starts_with_snapshot, cluster.written_off.clone());
             if self.starts_with_snapshot { WatchStart::Snapshot } else { WatchStart::Now }
         };
         sim.trace(|| Some(format!("{self:?} starts at {start:?}")));
         self.runs += 1;
-        let is_late_quorum = sim.options.feed.script == Some(FeedScript::LateQuorum);
-        let node = if is_late_quorum { faults::C } else { random_member(sim) };
         let store = SimItemStore::new(self.rng.next_u64());
         store.set_time(Instant::from_nanos(sim.now), WallTime::default());
         store.state().scan_order = Some(ScanOrder::of(sim.layout()));
-        store.state().feed_cluster = Some(feed_cluster(sim, node));
+        store.state().feed_cluster = Some(cluster);
         store.state().write_time_max = write_time_max(&sim.options);
         let watch = Watch::new(store.clone(), self.table.clone(), self.prefix.clone(), start);
         let mut watch = watch.expect("the arguments are valid");
