@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::latency::{Distance, PeerRank};
 use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, PreferenceList, partition_of};
 use quorate_protocol::types::limits::REPLICAS_MAX;
@@ -27,6 +28,8 @@ pub(crate) struct ClusterMap {
     layout: Layout,
     /// The out nodes, as the member that supplied the view saw them.
     pub(crate) out: OutNodes,
+    /// The cluster's format levels, as that member knew them.
+    pub(crate) formats: ClusterFormats,
     /// All cluster members, in ascending order of node ID.
     nodes: Vec<Arc<RemoteNode>>,
     /// The members that can own partitions, in the order of [`Layout::nodes`].
@@ -150,7 +153,8 @@ impl ClusterMap {
         assert!(layout_nodes.len() == layout.nodes().len(), "a validated layout contains only roster members");
         let forwarding = layout.partitions().map(|_| AtomicU64::new(0)).collect();
         let out = OutNodes::new(&layout, [status]);
-        Self { view, layout, out, nodes, layout_nodes, forwarding, created_at: Instant::now() }
+        let formats = status.formats.cluster;
+        Self { view, layout, out, formats, nodes, layout_nodes, forwarding, created_at: Instant::now() }
     }
 
     /// Returns the members in the order in which to try a request that any of them can serve: connected ones and seeds

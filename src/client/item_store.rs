@@ -12,6 +12,7 @@ use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore, d
 use quorate_model::objects::require_known;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_model::snapshot::{PinStore, SnapshotReader};
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::register::Change;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{self, Address, NodeId, PartitionId, WallTime};
@@ -179,9 +180,11 @@ impl FeedStore for ClientItemStore {
     fn feed_cluster(&self) -> Result<FeedCluster, ClientError> {
         let map = self.shared.map();
         let view = &map.view;
+        // A cursor with write-offs has a new format, which the previous release cannot resume.
+        let is_enabled = map.formats.enables(GatedFix::WrittenOffLogs);
         Ok(FeedCluster {
             id: view.cluster,
-            written_off: map.ring().written_off().collect(),
+            written_off: map.ring().written_off().filter(|_| is_enabled).collect(),
             members: view.roster.members().iter().map(|member| member.id).collect(),
             replicas: view.parameters.replicas,
         })
