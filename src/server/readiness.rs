@@ -102,10 +102,8 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     let view = shared.view().ok_or_else(|| state.waiting_reason(&shared.config))?;
     let since = state.connecting_since.get().ok_or("its shards are starting")?;
     check_data(shared, &view, peers)?;
-    if shared.cached_reports().any(|(_, report)| report.has_unchecked_votes) {
-        return Err("this node did not shut down cleanly; it votes on linearizable items once it has compared them \
-                    with the reachable owners"
-            .to_owned());
+    if shared.cached_reports().any(|(_, report)| report.has_unchecked_copies) {
+        return Err("it did not shut down cleanly, and is comparing its data with the reachable owners".to_owned());
     }
     check_host(shared)?;
     check_quorum(&view, peers)?;

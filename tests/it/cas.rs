@@ -103,6 +103,7 @@ fn scans_and_listings_rewrite_no_item_after_all_nodes_were_killed() {
     }
     (0..3).for_each(|node| cluster.nodes[node].kill());
     (0..3).for_each(|node| cluster.start_node(node));
+    cluster.wait_all_ready();
     cluster.wait_all_writable();
     cluster.nodes[2].kill();
 

@@ -167,7 +167,9 @@ fn grow_and_shrink(items: usize) {
         add(&cluster, added);
         wait_for_transfer(&cluster);
         cluster.kill_and_restart(killed);
-        wait_for_rebalance(&cluster, &(0..=added).collect::<Vec<_>>());
+        let members: Vec<_> = (0..=added).collect();
+        wait_for_rebalance(&cluster, &members);
+        cluster.wait_ready(&members);
     }
     let full = table_bytes(&cluster.path("n4"));
     for (removed, killed, left) in [(3, 2, &[0, 1, 2, 4][..]), (4, 1, &[0, 1, 2])] {
@@ -175,6 +177,7 @@ fn grow_and_shrink(items: usize) {
         wait_for_transfer(&cluster);
         cluster.kill_and_restart(killed);
         wait_for_rebalance(&cluster, left);
+        cluster.wait_ready(left);
         assert_eq!(cluster.nodes[removed].wait().code(), Some(0), "{}", cluster.nodes[removed].log());
         let output = cluster_command(&cluster, &["progress"]).expect_code(0).text();
         assert!(output.contains(&format!("n{} has drained and left the cluster", removed + 1)), "{output}");

@@ -312,6 +312,12 @@ impl Shard {
         self.local.votes().partitions(state)
     }
 
+    /// Returns whether any copy has yet to be compared with the reachable owners after an unclean start.
+    #[must_use]
+    pub fn has_unchecked_copies(&self) -> bool {
+        self.local.unchecked_partitions().next().is_some()
+    }
+
     /// Returns the number of partitions in which this node does not vote for any reason.
     #[must_use]
     pub fn partitions_without_vote(&self) -> usize {

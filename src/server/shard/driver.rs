@@ -251,7 +251,7 @@ impl<'db> ShardDriver<'db> {
     fn publish_report(&mut self, now: Now) {
         let conditions = [
             self.shard.unverified_partitions().next().is_some(),
-            self.shard.partitions_in(VoteState::Unchecked).next().is_some(),
+            self.shard.has_unchecked_copies(),
             self.shard.partitions_in(VoteState::MajorityLost).next().is_some(),
         ];
         let has_changed = std::mem::replace(&mut self.published_conditions, conditions) != conditions;
@@ -301,7 +301,7 @@ impl<'db> ShardDriver<'db> {
             unverified: self.shard.is_unverified(),
             unverified_partitions: self.shard.unverified_partitions().collect(),
             partitions_without_vote: self.shard.partitions_without_vote(),
-            has_unchecked_votes: self.shard.partitions_in(VoteState::Unchecked).next().is_some(),
+            has_unchecked_copies: self.shard.has_unchecked_copies(),
             replicas: self.shard.replica_health(),
             lost_items: self.shard.lost_items().cloned().collect(),
             in_sync: self.shard.partitions_in_sync().collect(),

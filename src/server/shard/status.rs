@@ -49,7 +49,7 @@ pub(crate) struct ShardReport {
     /// The number of partitions in which the shard does not vote on linearizable items.
     pub(crate) partitions_without_vote: usize,
     /// Whether any partition is waiting for the exchanges that follow an unclean start.
-    pub(crate) has_unchecked_votes: bool,
+    pub(crate) has_unchecked_copies: bool,
     /// The partitions that are corrupt, have lost data or are moving.
     pub(crate) replicas: ReplicaHealth,
     /// The lost items in key order.

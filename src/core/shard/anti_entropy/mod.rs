@@ -490,8 +490,8 @@ impl AntiEntropy {
                     self.rpcs.insert(rpc_id, rpc);
                 }
                 ExchangeStep::Pause => {
-                    // The pause only saves work, and the partition's linearizable items may be waiting.
-                    let delay = if cx.vote_check_awaits(pair) { Duration::ZERO } else { RECHECK_DELAY };
+                    // The pause only saves work, and the node is not ready while a copy is unchecked.
+                    let delay = if cx.copy_check_awaits(pair) { Duration::ZERO } else { RECHECK_DELAY };
                     let until = cx.now().instant.after(delay);
                     running.pause_until = Some(until);
                     self.wake_by(until);
@@ -952,7 +952,7 @@ fn can_start(cx: &ShardContext<'_>, pair: ExchangePair) -> bool {
 
 /// Returns whether the exchanges of `pair` wait for a snapshot. Those that a copy needs to serve again do not.
 fn is_suspended(cx: &ShardContext<'_>, pair: ExchangePair) -> bool {
-    cx.env().throttle.is_suspended(cx.now().instant) && !cx.is_unverified(pair.partition) && !cx.vote_check_awaits(pair)
+    cx.env().throttle.is_suspended(cx.now().instant) && !cx.is_unverified(pair.partition) && !cx.copy_check_awaits(pair)
 }
 
 /// Returns whether this node is handing over its copy of `partition` in order to drop it.

@@ -524,7 +524,7 @@ impl ShardContext<'_> {
     /// Returns whether recovery from possible data loss or a partition move is waiting for anti-entropy on the given
     /// partition with the given peer.
     pub(crate) fn awaits_exchange(&self, pair: ExchangePair) -> bool {
-        self.is_unverified(pair.partition) || self.local.readiness.move_awaits(pair) || self.vote_check_awaits(pair)
+        self.is_unverified(pair.partition) || self.local.readiness.move_awaits(pair) || self.copy_check_awaits(pair)
     }
 
     /// Handles the discovery that records of a partition have been lost or have changed without a write.

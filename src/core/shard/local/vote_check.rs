@@ -48,7 +48,7 @@ pub(super) struct VoteCheck {
     /// The partitions whose copies are unchecked. They include all that are [`VoteState::Unchecked`].
     pub(super) partitions: BTreeSet<PartitionId>,
     results: BTreeMap<ExchangePair, CheckResult>,
-    /// The time of each pair's first failed exchange, separately for each of the two limits.
+    /// The time of each pair's first failed exchange since its last result, separately for each of the two limits.
     failing_since: BTreeMap<(ExchangePair, Duration), Instant>,
     down_since: BTreeMap<u16, Instant>,
     /// The peers that have been up since the start.
@@ -94,11 +94,19 @@ impl ShardContext<'_> {
             && !self.local.vote_check.results.contains_key(&pair)
     }
 
+    /// Returns whether this node's copy stays unchecked until an exchange with the given peer has completed.
+    pub(crate) fn copy_check_awaits(&self, pair: ExchangePair) -> bool {
+        let check = &self.local.vote_check;
+        check.partitions.contains(&pair.partition) && check.results.get(&pair) < Some(&CheckResult::Compared)
+    }
+
     /// Records the result of an exchange, if the copy is unchecked.
     pub(crate) fn record_check(&mut self, pair: ExchangePair, result: CheckResult) {
         let check = &mut self.local.vote_check;
         if check.partitions.contains(&pair.partition) {
             check.results.insert(pair, result);
+            check.failing_since.remove(&(pair, SKIP_AFTER));
+            check.failing_since.remove(&(pair, SKIP_UNREADY_AFTER));
         }
     }
 

@@ -141,6 +141,17 @@ impl ReadQuorum {
         self.unchecked.insert(slot);
     }
 
+    /// Returns whether the read allows substitutes and has unchecked copies, for [`Self::count_unchecked`].
+    #[must_use]
+    pub(crate) fn may_count_unchecked(&self) -> bool {
+        self.has_substitutes && self.unchecked.count() > 0
+    }
+
+    /// Lets the unchecked copies so far count, because the remaining owners are presumed unresponsive.
+    pub(crate) fn count_unchecked(&mut self) {
+        self.unchecked = SlotSet::default();
+    }
+
     /// Returns whether the given replica's copy is unchecked.
     #[must_use]
     pub(crate) const fn is_unchecked(&self, slot: Slot) -> bool {

@@ -155,6 +155,8 @@ struct RangeQuery {
     /// Contacted owners that took much longer than usual. Others are asked in their place, but a late reply still
     /// counts.
     timed_out: SlotSet,
+    /// Those of `timed_out` that are presumed unresponsive, and were not only hedged.
+    unresponsive: SlotSet,
     /// The owners that count toward R: this node and each peer that matched the local rows or listed its own keys,
     /// excluding any that may have lost acknowledged writes.
     counted: SlotSet,
@@ -273,6 +275,7 @@ impl RangeCoordinator {
             contacted: [local_slot].into_iter().collect(),
             replied: SlotSet::default(),
             timed_out: SlotSet::default(),
+            unresponsive: SlotSet::default(),
             counted: SlotSet::default(),
             unchecked: cx.is_unchecked(partition).then_some(local_slot).into_iter().collect(),
             horizon: cx.env().purge.horizon,
@@ -553,7 +556,8 @@ impl RangeCoordinator {
                 continue;
             }
             if query.timeout_at <= cx.now().instant {
-                query.timed_out = query.timed_out.union(query.contacted.difference(query.replied));
+                query.unresponsive = query.contacted.difference(query.replied);
+                query.timed_out = query.timed_out.union(query.unresponsive);
                 (query.timeout_at, query.hedge_at) = (query.deadline, query.deadline);
             } else {
                 query.hedge(cx);
@@ -705,9 +709,10 @@ struct ClientPage {
 
 impl RangeQuery {
     /// Returns the counted owners. Those with unchecked copies are included only once all owners count or, in a sloppy
-    /// read, have replied or failed.
+    /// read, have replied, failed or are unresponsive.
     fn trusted(&self) -> SlotSet {
-        let finished = if self.request.consistency.is_sloppy() { self.replied } else { self.counted };
+        let is_sloppy = self.request.consistency.is_sloppy();
+        let finished = if is_sloppy { self.replied.union(self.unresponsive) } else { self.counted };
         if finished.count() == self.owners.count() { self.counted } else { self.counted.difference(self.unchecked) }
     }
 

@@ -65,6 +65,34 @@ use crate::quorum::{
 /// budget is exhausted.
 const FORCED_HEDGE_DELAY: Duration = Duration::from_millis(200);
 
+/// Returns the time after which a replica that has not replied is presumed unresponsive.
+fn forced_hedge_delay(cx: &ShardContext<'_>, operation: &Operation) -> Duration {
+    let half_timeout = operation.deadline.since(operation.arrived_at) / 2;
+    cx.env().peers.latency.timeout_min().min(half_timeout).max(FORCED_HEDGE_DELAY)
+}
+
+/// Lets a sloppy get count its unchecked copies if every other owner has replied, failed or is presumed unresponsive.
+/// Returns whether it did. Otherwise a hedge timer polls the read again.
+fn try_count_unchecked(replicator: &mut Replicator, cx: &ShardContext<'_>, id: u64) -> bool {
+    let now = cx.now().instant;
+    let Some(operation) = replicator.operation(id) else { return false };
+    let Some(read) = &operation.read else { return false };
+    if read.contacted.count() < operation.owners.count() {
+        return false;
+    }
+    let awaited = read.contacted.iter().filter(|slot| !read.quorum.has_replied(*slot));
+    let waited = awaited.map(|slot| operation.elapsed_since_sent(slot, now)).min().unwrap_or(Duration::MAX);
+    let remaining = forced_hedge_delay(cx, operation).saturating_sub(waited);
+    if !remaining.is_zero() {
+        replicator.in_flight.set_timer(now.after(remaining), id, TimerKind::Hedge);
+        return false;
+    }
+    if let Some(read) = &mut operation.read {
+        read.quorum.count_unchecked();
+    }
+    true
+}
+
 /// Drives quorum reads and tracks the local reads that they are waiting for.
 ///
 /// The rest of a read's state is in the `ReadState` of its `Operation`. Methods take the operation's ID and do nothing
@@ -451,6 +479,11 @@ impl ReadCoordinator {
             return NextStep::Wait;
         }
         match (read.purpose, read.quorum.status()) {
+            (ReadPurpose::ClientRead, QuorumStatus::Pending) if read.quorum.may_count_unchecked() => {
+                if try_count_unchecked(replicator, cx, id) {
+                    return self.poll_read(replicator, cx, id);
+                }
+            }
             // A context fetch needs no quorum. It ends when it has found everything that the context covers, when all
             // replicas have replied, or when `hedge` gives it up.
             (ReadPurpose::FetchContext, _) if read.quorum.all_replied() || read_covers_context(operation, read) => {
@@ -501,8 +534,7 @@ impl ReadCoordinator {
         // Without the hedge budget, every coordinator would add to the load of a cluster that is slow as a whole. A
         // read exceeds it only if the wait is long even for the current load, or if the read would soon fail.
         let half_timeout = operation.deadline.since(operation.arrived_at) / 2;
-        let forced_after = cx.env().peers.latency.timeout_min().min(half_timeout).max(FORCED_HEDGE_DELAY);
-        let forced_at = operation.arrived_at.after(forced_after);
+        let forced_at = operation.arrived_at.after(forced_hedge_delay(cx, operation));
         if cx.now().instant < operation.arrived_at.after(half_timeout) && is_receiving_values(cx, operation) {
             replicator.in_flight.set_timer(cx.now().instant.after(POSTPONEMENT), id, TimerKind::Hedge);
             return NextStep::Wait;

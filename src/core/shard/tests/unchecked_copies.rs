@@ -1,6 +1,7 @@
 //! Tests of the reads that follow an unclean start, which may hide a short rollback.
 
 use quorate_protocol::purge::DiskOrigin;
+use quorate_protocol::wire::CompareRequest;
 
 use super::*;
 
@@ -82,6 +83,61 @@ fn sloppy_read_counts_an_unchecked_copy_if_it_has_no_other_quorum() {
     cluster.set_peer_up(0, 2, false);
     assert_eq!(find(&mut cluster, 0, Consistency::strict(2)), [None; 3]);
     assert_eq!(find(&mut cluster, 0, Consistency::sloppy(2)), [Some(true), Some(true), None]);
+}
+
+#[test]
+fn sloppy_read_counts_an_unchecked_copy_if_another_owner_is_frozen() {
+    for at in [0, 1] {
+        let mut cluster = rolled_back();
+        cluster.drop_filter = Box::new(|packet| is_diff(packet) || packet.to == 2 || packet.from == 2);
+        assert_eq!(find(&mut cluster, at, Consistency::sloppy(2)), [Some(true), Some(true), None], "at {at}");
+        assert!(shard(&cluster, 1).has_unchecked_copies());
+    }
+}
+
+/// An ordinary exchange lists no items for at least 1.5 s after its peer has connected.
+#[test]
+fn check_of_a_voting_replica_is_not_delayed_like_an_ordinary_exchange() {
+    let mut cluster = rolled_back();
+    assert!(shard(&cluster, 1).has_unchecked_copies());
+    heal_network(&mut cluster);
+    cluster.run_steps(110, Duration::from_millis(10));
+    assert!(!shard(&cluster, 1).has_unchecked_copies());
+}
+
+#[test]
+fn check_ends_without_the_owners_that_are_down() {
+    for down in [&[2][..], &[0, 2]] {
+        let mut cluster = rolled_back();
+        heal_network(&mut cluster);
+        cluster.crash_all(down);
+        cluster.run_steps(30, Duration::from_millis(100));
+        assert!(!shard(&cluster, 1).has_unchecked_copies(), "without {down:?}");
+    }
+}
+
+#[test]
+fn two_failures_with_a_reply_between_them_do_not_skip_an_owner() {
+    let mut cluster = rolled_back();
+    let partition = locate(&cluster, &address("k")).0;
+    let break_link = |cluster: &mut TestCluster| {
+        cluster.set_peer_up(1, 0, false);
+        cluster.set_peer_up(1, 0, true);
+    };
+    cluster.drop_filter = Box::new(move |packet| {
+        packet.frame.kind() == Some(Kind::Compare)
+            && CompareRequest::decode(packet.frame.body.clone()).unwrap().partition == partition
+            && packet.to == 0
+    });
+    start_unclean(&mut cluster, 1);
+    break_link(&mut cluster);
+
+    cluster.drop_filter = Box::new(is_diff);
+    cluster.run_steps(50, Duration::from_millis(100));
+    assert_eq!(shard(&cluster, 1).partitions_without_vote(), 0);
+    break_link(&mut cluster);
+    cluster.run_steps(5, Duration::from_millis(10));
+    assert!(shard(&cluster, 1).replica_health().recovering_partitions.contains(&partition));
 }
 
 #[test]
