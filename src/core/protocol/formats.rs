@@ -134,7 +134,7 @@ impl GatedFix {
             Self::DeleteTimestamp => "an update does not bring a deleted record back",
             Self::UpdateFingerprint => "an update that reuses a write ID is refused",
             Self::MetricsGrant => "metrics can be granted without any data",
-            Self::WrittenOffLogs => "a watch over HTTP does not wait for a node that is written off",
+            Self::WrittenOffLogs => "a watch does not wait for a node that is written off",
         }
     }
 }

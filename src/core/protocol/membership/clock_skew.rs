@@ -21,7 +21,7 @@ use crate::types::{Instant, NodeId, TtlClock, WallTime};
 /// The age at which a sample is renewed. Drift within it is negligible.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 /// Maximum round-trip time of a sample that replaces another one. It bounds the error of a sample.
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+const ROUND_TRIP_MS_MAX: u32 = 1_000;
 /// The change of a wall clock's origin, in milliseconds, up to which it counts as drift rather than as a jump.
 const DRIFT_MS_MAX: i64 = 100;
 
@@ -56,7 +56,7 @@ pub struct ClockSkew {
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     origin: i64,
-    /// The latest origin that the round trip allows.
+    /// The latest origin that the round trip allows, up to [`ROUND_TRIP_MS_MAX`] after the earliest.
     latest_origin: i64,
     /// This node's own origin when it took the sample.
     own_origin: i64,
@@ -85,17 +85,20 @@ struct Median {
 }
 
 impl ClockSkew {
-    /// Records a reading of the clock of `member`. One with a round trip above a second is used only for lack of any
-    /// other, and is due for renewal at once.
+    /// Records a reading of the clock of `member`. One with a round trip above a second is used only if no sample
+    /// agrees with it, and is due for renewal at once.
     pub fn record_sample(&mut self, member: NodeId, reading: ClockReading) {
         let ClockReading { reported, sent_at, received_at, own_time } = reading;
-        let is_precise = received_at.since(sent_at) <= ROUND_TRIP_MAX;
-        if !is_precise && self.samples.contains_key(&member) {
+        let is_precise = received_at.since(sent_at) <= Duration::from_millis(ROUND_TRIP_MS_MAX.into());
+        let earliest_origin = clock_origin(received_at, reported);
+        let latest_origin = clock_origin(sent_at, reported);
+        let possible = earliest_origin.saturating_sub(DRIFT_MS_MAX)..=latest_origin.saturating_add(DRIFT_MS_MAX);
+        if !is_precise && self.samples.get(&member).is_some_and(|sample| possible.contains(&sample.origin)) {
             return;
         }
         let own_origin = clock_origin(received_at, own_time);
-        let latest_origin = clock_origin(sent_at, reported);
-        let origin = own_origin.max(clock_origin(received_at, reported)).min(latest_origin);
+        let origin = own_origin.max(earliest_origin).min(latest_origin);
+        let latest_origin = latest_origin.min(earliest_origin.saturating_add(ROUND_TRIP_MS_MAX.into()));
         let renew_at = if is_precise { sent_at.after(SAMPLE_AGE_MAX) } else { received_at };
         self.samples.insert(member, Sample { origin, latest_origin, own_origin, renew_at });
     }
@@ -115,7 +118,7 @@ impl ClockSkew {
     }
 
     /// Converts a time of this node's monotonic clock to the wall clock of `member`, if that has been sampled. The
-    /// result is not early, and is late by at most the sample's round trip and 100 ms.
+    /// result is late by at most 1.1 seconds, and is early only if the sample's round trip was above a second.
     #[must_use]
     pub fn member_time(&self, member: NodeId, instant: Instant) -> Option<WallTime> {
         let origin = self.samples.get(&member)?.latest_origin.saturating_add(DRIFT_MS_MAX);

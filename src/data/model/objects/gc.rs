@@ -78,7 +78,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         bucket: &BucketName,
         cursor: &mut GcCursor,
     ) -> Result<GcStats, StoreError<I>> {
-        let now = self.items.now();
+        let now = self.items.expiry_time();
         let is_recent = |at: &WallTime| now.as_millis().abs_diff(at.as_millis()) < self.grace.full_pass_ms;
         let recent_full_pass = cursor.full_pass_at.filter(is_recent);
         let mut skipped = Vec::new();
@@ -154,7 +154,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         found: &GetReply,
     ) -> Result<bool, StoreError<I>> {
         let Some(upload) = self.skip_undecodable(&address, Upload::of(found)).flatten() else { return Ok(false) };
-        let idle = self.items.now().as_millis().saturating_sub(upload.touched);
+        let idle = self.items.expiry_time().as_millis().saturating_sub(upload.touched);
         let GcGracePeriods { idle_multipart_ms, idle_writer_ms, .. } = self.grace;
         let grace = if upload.multipart.is_some() { idle_multipart_ms } else { idle_writer_ms };
         if idle < grace {
@@ -178,7 +178,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let created = version.write_time().wall_time().as_millis();
         let grace_end = is_first.then(|| GcRecord { created, ..gc_record.clone() }.first_due(&self.grace));
         let action = match (grace_end.max(self.read_lease_end(gc_record.upload).await?), gc_record.cause) {
-            (Some(until), _) if until > self.items.now() => GcAction::Wait(until),
+            (Some(until), _) if until > self.items.expiry_time() => GcAction::Wait(until),
             (_, GcCause::Replaced) => self.decide_replaced(bucket, gc_record).await?,
             (_, GcCause::Abandoned) => self.decide_abandoned(bucket, gc_record).await?,
         };
@@ -309,7 +309,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     async fn delete_upload_data(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<u64, StoreError<I>> {
         let upload = gc_record.upload;
         let settled_at = WallTime::from_millis(gc_record.created.saturating_add(self.grace.in_flight_ms));
-        let is_settled = gc_record.cause == GcCause::Replaced || settled_at <= self.items.now();
+        let is_settled = gc_record.cause == GcCause::Replaced || settled_at <= self.items.expiry_time();
         let mut chunks = self.delete_extent(upload, gc_record.chunks).await?;
         let parts = if gc_record.multipart { self.part_attempts(upload).await? } else { Vec::new() };
         for ((number, extent), part) in parts {
