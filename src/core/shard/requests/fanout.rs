@@ -18,6 +18,7 @@ use super::operation::{CoordinatorRole, Operation, ReadPurpose};
 use super::overwrite::encode_read_request;
 use super::replicate::Replicator;
 use super::timers::TimerKind;
+use super::witness::may_contact;
 use super::write::may_be_purged;
 use crate::local::{ReadNeed, ShardContext};
 use crate::quorum::{ReplicaRead, Slot};
@@ -65,7 +66,9 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
         let Some(slot) = candidates.min_by_key(rank) else { return send_fallback_read(cx, operation) };
         read.contacted.insert(slot);
         let peer = owners.peer(slot);
-        if !cx.env().peers.is_up(peer) {
+        let is_skipped = !may_contact(cx.env(), operation, peer);
+        let Some(read) = &mut operation.read else { return false };
+        if is_skipped {
             read.quorum.add_result(slot, ReplicaRead::Unknown);
             continue;
         }

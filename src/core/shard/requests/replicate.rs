@@ -141,7 +141,7 @@ impl Replicator {
         let mut timeout = None;
         for slot in operation.remote_slots().filter(|slot| !up_to_date.contains(slot)) {
             let peer = operation.owners.peer(slot);
-            if cx.env().peers.is_up(peer) {
+            if witness::may_contact(cx.env(), operation, peer) {
                 timeout = timeout.max(Some(cx.env().fallback_delay(peer, 1, cx.now().instant)));
                 operation.record_sent(slot, cx.now().instant);
                 operation.send(cx, peer, bytes.clone());
@@ -324,12 +324,14 @@ impl Replicator {
 
     /// Handles an operation's deadline: fails the request, sends the final hints or gives up, depending on the stage.
     pub(super) fn on_deadline(&mut self, cx: &mut ShardContext<'_>, id: u64) {
-        let stage = self.operation(id).map(|operation| operation.stage);
-        match stage {
-            None => {}
-            Some(OperationStage::Pending) => self.fail(cx, id),
-            Some(OperationStage::Acked) => self.hint_unacked_owners(cx, id),
-            Some(OperationStage::AwaitingHints) => self.retire(cx, id),
+        let Some(operation) = self.operation(id) else { return };
+        let is_writing_back = matches!(operation.request, ClientRequest::Get { .. }) && operation.write.is_some();
+        let may_skip_write_back = operation.consistency.is_sloppy() && !witness::needs_witness(cx.env(), operation);
+        match operation.stage {
+            OperationStage::Pending if is_writing_back && may_skip_write_back => self.finish_get(cx, id),
+            OperationStage::Pending => self.fail(cx, id),
+            OperationStage::Acked => self.hint_unacked_owners(cx, id),
+            OperationStage::AwaitingHints => self.retire(cx, id),
         }
     }
 

@@ -123,6 +123,14 @@ pub(super) fn needs_witness(env: &ShardEnv, operation: &Operation) -> bool {
     operation.consistency.is_sloppy() && operation.required() > 1 && env.view.formats.enables(GatedFix::Witness)
 }
 
+/// Returns whether `operation` sends a request to the owner `peer`.
+///
+/// The failure detector lags behind a link that has returned. An operation that skipped such an owner would fail,
+/// because its probes find that owner usable.
+pub(super) fn may_contact(env: &ShardEnv, operation: &Operation, peer: PeerIndex) -> bool {
+    env.peers.is_up(peer) || env.peers.is_connected(peer) && needs_witness(env, operation)
+}
+
 /// The owners' part in the current phase of an operation.
 #[derive(Debug, Clone, Copy)]
 struct OwnerProgress {
@@ -222,7 +230,8 @@ fn decide(cx: &mut ShardContext<'_>, operation: &mut Operation, progress: OwnerP
         return if is_confirmed { Verdict::Proceed } else { Verdict::Wait };
     }
     let state = &operation.witness;
-    if state.question.is_some() {
+    // A witness that has stopped replying is replaced by a node that has replied since.
+    if state.question.is_some_and(|question| state.responder == Some(question.witness) || now < state.ask_at) {
         return Verdict::Wait;
     }
     let witness = state.responder.filter(|peer| cx.env().peers.is_up(*peer));

@@ -59,7 +59,7 @@ impl RecordUpdate {
         timeout: Duration,
     ) -> Result<PutReply, I::Error> {
         let deadline = items.instant().after(timeout);
-        let mut quorum = if self.replace { quorum.for_timestamped(write_id, items.now()) } else { quorum };
+        let quorum = if self.replace { quorum.for_timestamped(write_id, items.now()) } else { quorum };
         let requested = ttl.is_some().then(|| request_expiry(ttl, || items.now())).transpose()?;
         let changes_hash = (!self.replace).then(|| self.changes_hash(requested));
         let mut attempt = supplied.unwrap_or(Attempt::First);
@@ -69,6 +69,7 @@ impl RecordUpdate {
                 && items.instant().after(delay + timeout / 2) < deadline
         };
         let mut rounds = 0;
+        let mut read_quorum = quorum;
         let mut unconfirmed = None;
         // The error of an attempt that may have been stored. A later rejection must not claim that nothing was written.
         let mut indeterminate = None;
@@ -79,7 +80,7 @@ impl RecordUpdate {
             rounds += 1;
             let prepared = match unconfirmed.take() {
                 Some(prepared) => Ok(prepared),
-                None => self.prepare(items, &record, quorum, requested, remaining).await,
+                None => self.prepare(items, &record, read_quorum, requested, remaining).await,
             };
             let prepared = match prepared {
                 Err(error) if may_be_congested(&error, delay) => {
@@ -90,7 +91,7 @@ impl RecordUpdate {
                 Ok(prepared) => prepared,
             };
             let PreparedUpdate { value, expires_at, keeps_expiry, mode, token } = prepared.clone();
-            let is_blind = mode == WriteMode::Patch && token.is_empty() && quorum.strictness == Strictness::Sloppy;
+            let is_blind = mode == WriteMode::Patch && token.is_empty() && read_quorum.strictness == Strictness::Sloppy;
             let request = quorum.put((record.clone(), write_id), mode, (value, expires_at), token);
             let error = match items.put_attempt(PutRequest { keeps_expiry, changes_hash, ..request }, attempt).await {
                 Ok(reply) => return Ok(reply),
@@ -101,7 +102,7 @@ impl RecordUpdate {
                 Some(FailureCode::TooManySiblings) => false,
                 // The nodes refuse an update that has not read the record, if the table is strict or a quorum is up.
                 Some(FailureCode::Conflict) if is_blind => {
-                    quorum.strictness = Strictness::Strict;
+                    read_quorum.strictness = Strictness::Strict;
                     false
                 }
                 // The item now rejects delayed attempts with this ID. If one was applied, the new write supersedes it.
