@@ -225,7 +225,7 @@ fn decoded_access(kind: Kind, body: Bytes) -> Option<(Bytes, AccessLevel)> {
         Kind::Update => {
             let update = UpdateRequest::decode(body).ok()?;
             let has_time = matches!(update.change, Change::Put { preserved_time: Some(_), .. });
-            (update.address, write(has_time || update.revision_floor.is_some()))
+            (update.address, write(has_time || update.revision_floor.is_some() || update.receiver_deadline.is_some()))
         }
         Kind::Scan | Kind::EmptyPartitions => return Some((ScanRequest::decode(body).ok()?.table, Read)),
         Kind::Changes => return Some((ChangesRequest::decode(body).ok()?.table.as_bytes().clone(), Read)),
