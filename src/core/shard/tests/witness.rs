@@ -134,7 +134,13 @@ fn i47_wrong_suspicions_of_healthy_owners_do_not_make_a_put_sloppy() {
                 node.shard.as_mut().unwrap().handle_reachability(s.cluster.now, suspect, false, &mut node.disk);
             }
         }
-        is_quorum_failure(&s.write(s.a, WriteMode::Put))
+        s.cluster.nodes[s.b].hold_fsync = true;
+        s.cluster.nodes[s.c].hold_fsync = true;
+        let request = s.request(WriteMode::Put);
+        let id = s.cluster.send_put(s.a, &request);
+        s.cluster.run_steps(30, Duration::from_millis(10));
+        s.cluster.fsync(s.b);
+        s.cluster.finish(id).unwrap_put().stored.primaries() == 2
     });
 }
 
