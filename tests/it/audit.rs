@@ -81,6 +81,7 @@ fn each_command_is_listed_once_in_order_and_without_secrets() {
             "  app  ..table.drop.start  t  ok",
             "  app  ..table.drop  t  ok",
             "  app  ..bucket.create  photos  ok",
+            "  app  ..bucket.delete.start  photos  ok",
             "  app  ..bucket.delete  photos  ok",
         ],
     );
@@ -91,8 +92,8 @@ fn each_command_is_listed_once_in_order_and_without_secrets() {
 
     let json = run("audit --principal app --json").text();
     let lines: Vec<Json> = json.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert!(lines.len() == 4 && lines[0]["role"] == "client", "{json}");
-    assert_eq!(run(&format!("audit --since {}", lines[2]["timestamp"].as_str().unwrap())).text().lines().count(), 2);
+    assert!(lines.len() == 5 && lines[0]["role"] == "client", "{json}");
+    assert_eq!(run(&format!("audit --since {}", lines[2]["timestamp"].as_str().unwrap())).text().lines().count(), 3);
     assert_eq!([run("audit --since 7d").text(), run("audit --since 0s").text()], [text, String::new()]);
     cluster.as_admin("audit --since yesterday").expect_code(2);
 }

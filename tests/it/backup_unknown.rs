@@ -10,7 +10,7 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use crate::DEADLINE;
 use crate::support::backup::{Repository, Site, assert_counts};
-use crate::support::{RawConnection, frame, runtime};
+use crate::support::{RawConnection, frame, hello_to_peers, runtime};
 
 /// Returns items that a newer version might write: one in a new table, and a version of an object.
 fn unknown_items() -> [Address; 2] {
@@ -29,7 +29,7 @@ fn update(address: &Address, caller: u64, change: Change) -> Frame {
 async fn write_as_node(site: &Site, update: Frame) {
     let cluster = &site.cluster;
     let n2 = AdminClient::connect(&cluster.credentials("ops"), cluster.address(1), DEADLINE).await.expect("n2 is up");
-    let hello = n2.hello().clone();
+    let hello = hello_to_peers(n2.hello());
     let connected =
         RawConnection::connect_with_hello(&cluster.credentials("n2"), cluster.shard_address(0), &hello).await;
     let mut connection = connected.expect("n1 accepts n2");

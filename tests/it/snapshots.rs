@@ -33,7 +33,8 @@ use crate::support::flood::StopOnDrop;
 use crate::support::raw_frames::UNFENCED;
 use crate::support::s3_proxy::{ProxiedCommand, S3Request};
 use crate::support::{
-    ClusterOptions, LinkFault, ProxyPeer, RawConnection, Signal, TestCluster, address, frame, path_string, runtime,
+    ClusterOptions, LinkFault, ProxyPeer, RawConnection, Signal, TestCluster, address, frame, hello_to_peers,
+    path_string, runtime,
 };
 use crate::{DEADLINE, poll, poll_slowly, wait_for, wait_for_slowly};
 
@@ -323,7 +324,7 @@ fn hold_ends_without_its_coordinator_and_clients_cannot_request_one() {
         let mut client = RawConnection::connect(&cluster.credentials("ops"), shard).await.unwrap();
         assert_eq!(client.expect_failure(&hold).await.code, FailureCode::NotAllowed);
         let n2 = AdminClient::connect(&cluster.credentials("ops"), cluster.address(1), DEADLINE).await.unwrap();
-        let hello = n2.hello().clone();
+        let hello = hello_to_peers(n2.hello());
         let mut peer = RawConnection::connect_with_hello(&cluster.credentials("n2"), shard, &hello).await.unwrap();
         let reply: HoldReply = decode_control(&peer.call(&hold).await.unwrap().body, "hold").unwrap();
         assert!(matches!(reply.outcome, HoldOutcome::Held(..)), "{reply:?}");

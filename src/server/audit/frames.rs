@@ -187,6 +187,8 @@ fn writes_to(frame: &Frame, table: &str) -> bool {
 fn bucket_actions(frame: &Frame) -> Option<Vec<Action>> {
     let request = UpdateRequest::decode(frame.body.clone()).ok()?;
     let name = match request.change {
+        // A delete first marks the record with an expiry.
+        Change::Put { expires_at, .. } if expires_at.time().is_some() => "bucket.delete.start",
         Change::Put { .. } | Change::Add { .. } => "bucket.create",
         Change::Delete => "bucket.delete",
         Change::Resolve => return Some(Vec::new()),

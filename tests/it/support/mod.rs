@@ -27,7 +27,7 @@ pub(crate) use self::fault_proxy::{LinkFault, ProxyPeer};
 pub(crate) use self::http::{HttpClient, HttpResponse, item_path};
 pub(crate) use self::process::{PROGRAM, Process, Signal, tested_program};
 pub(crate) use self::proxied_cluster::ProxiedCluster;
-pub(crate) use self::raw_frames::{RawConnection, failure_of, frame, hello_for};
+pub(crate) use self::raw_frames::{RawConnection, failure_of, frame, hello_for, hello_to_peers};
 pub(crate) use self::strict_workload::StrictWorkload;
 pub(crate) use self::workload::address;
 

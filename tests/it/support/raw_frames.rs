@@ -31,6 +31,11 @@ pub(crate) struct RawConnection {
     _endpoint: Endpoint,
 }
 
+/// Converts the `Hello` that a node sends to clients into the one that it sends to other nodes.
+pub(crate) fn hello_to_peers(hello: &Hello) -> Hello {
+    Hello { version_min: PROTOCOL_VERSION, ..hello.clone() }
+}
+
 /// Returns a `Hello` that matches `credentials`, with an arbitrary boot generation and disk ID.
 pub(crate) fn hello_for(credentials: &Credentials) -> Hello {
     let node: Option<NodeId> = match credentials.identity().role {

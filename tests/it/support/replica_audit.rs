@@ -77,7 +77,7 @@ async fn connect_all(cluster: &ProxiedCluster) -> Result<AuditSession, String> {
         if layout.is_none() {
             layout = Some(control.ring().await.map_err(failed)?.1);
         }
-        hellos.push(control.hello().clone());
+        hellos.push(super::hello_to_peers(control.hello()));
         control.close().await;
     }
     let mut connections = Vec::new();
