@@ -253,9 +253,11 @@ impl Load {
             if self.is_paused(api) {
                 continue;
             }
+            // A round of commands takes seconds, so the one that is running counts.
+            let expected = before + if api == Api::Command { 1 } else { 2 };
             wait_for("the load advances", || {
                 assert!(!self.in_round[api as usize].is_poisoned(), "a request over {api:?} failed");
-                (self.completed(api) > before + 1).then_some(()).ok_or(format!("{api:?}"))
+                (self.completed(api) >= expected).then_some(()).ok_or(format!("{api:?}"))
             });
         }
     }

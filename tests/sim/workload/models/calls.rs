@@ -362,6 +362,7 @@ impl Application {
             }
             (Model::Record, Action::Touch) => {
                 let expires_at = expiry.and_then(Expiry::from_millis).expect("a touch has an expiry time");
+                let quorum = QuorumOptions { strictness: Strictness::Strict, ..quorum };
                 let request =
                     quorum.put((address, write_id), WriteMode::Touch, (Bytes::new(), expires_at), Bytes::new());
                 self.store.put(request).await.map(WriteReply::Put)
