@@ -662,12 +662,17 @@ impl SimOptions {
             options.initial_nodes = u16::try_from(joiner_rng.between(n.max(options.n).into(), nodes.into()))
                 .expect("at most the number of nodes");
         }
-        crate::sites::options::adjust_options(&mut options, overrides);
-        crate::pauses::adjust_options(&mut options, overrides);
-        crate::bad_blocks::adjust_options(&mut options, overrides);
-        crate::one_impaired_node::adjust_options(&mut options, given);
-        chunk_files::adjust_options(&mut options, overrides);
+        options.adjust_environment(overrides, given);
         options
+    }
+
+    /// Adds sites, pauses, disk faults and chunk files, which depend on all other options.
+    fn adjust_environment(&mut self, overrides: &Overrides, given: &Overrides) {
+        crate::sites::options::adjust_options(self, overrides);
+        crate::pauses::adjust_options(self, overrides);
+        crate::bad_blocks::adjust_options(self, overrides);
+        crate::one_impaired_node::adjust_options(self, given);
+        chunk_files::adjust_options(self, overrides);
     }
 
     /// Spreads simulated requests and faults out in time, so that the purge horizon advances between them. Otherwise

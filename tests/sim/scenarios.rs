@@ -82,12 +82,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             with_http_clients(options, &[Fault::Isolate, Fault::Freeze], 3);
             options.nemesis.clock_skew_ms_max = 60_000;
         }
-        SimBug::Join(JoinBug::IgnoreLastTouch) => with_touched_records(options, 4),
-        // The expiry of a put is checked only if no update overlaps it.
-        SimBug::Join(JoinBug::LastTouchUndoesPut) => with_touched_records(options, 1),
-        SimBug::Join(JoinBug::ExpireKeptValue) => with_expiring_records(options),
-        SimBug::Join(JoinBug::HideLoneDelete | JoinBug::PurgeDeleteWithSibling) => with_deleted_records(options),
-        SimBug::Join(_) => with_touches(options),
+        SimBug::Join(join_bug) => lifetime_scenario(options, join_bug),
         SimBug::NewCellOnRetry => with_http_model(options, Model::Column),
         SimBug::NewCallerOnRetry => with_http_model(options, Model::Object),
         SimBug::UpdateAnyRevision => with_model(options, Model::Update),
@@ -475,6 +470,18 @@ fn touch_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         }
         InjectedBug::StampRestoreAtArrival | InjectedBug::RestoreOverLiveVersions => options.load.restorers = 3,
         _ => purge_scenario(options, shard_bug),
+    }
+}
+
+/// Configures the scenario of a bug in the join of touches or deletes.
+fn lifetime_scenario(options: &mut SimOptions, bug: JoinBug) {
+    match bug {
+        JoinBug::IgnoreLastTouch => with_touched_records(options, 4),
+        // The expiry of a put is checked only if no update overlaps it.
+        JoinBug::LastTouchUndoesPut => with_touched_records(options, 1),
+        JoinBug::ExpireKeptValue => with_expiring_records(options),
+        JoinBug::HideLoneDelete | JoinBug::PurgeDeleteWithSibling => with_deleted_records(options),
+        _ => with_touches(options),
     }
 }
 

@@ -341,7 +341,7 @@ impl ItemRead<'_> {
             let visible = self.joined.into_visible(instant);
             // No write can use the context of a snapshot, but the reader of a record needs its deletes.
             let has_deletes = visible.context.times.deleted_until.is_some() && !visible.live.is_empty();
-            let token = if has_deletes { visible.context.to_unsigned_token(&self.address) } else { Bytes::new() };
+            let token = if has_deletes { visible.context.to_unsigned_token(self.address) } else { Bytes::new() };
             GetReply { token, versions: visible.live, horizon: Hlc::ZERO }
         };
         reply.versions.retain(|version| version.is_live(instant));

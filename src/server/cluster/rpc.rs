@@ -229,9 +229,7 @@ impl ControlHandler {
         if frame.kind() != Some(Kind::Rejoin) {
             shared.quarantine.check(peer.node()).map_err(|text| Failure::new(FailureCode::Unreadable, text))?;
         }
-        if peer.node().is_none() && frame.kind().is_some_and(is_answered_with_metadata) {
-            require_policy_level(shared, peer)?;
-        }
+        require_policy_level(shared, peer, frame)?;
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
             Some(Kind::Status) => Ok(Some((Kind::StatusReply, shared.status_for(Some(role)).encode()))),
@@ -580,9 +578,12 @@ const fn is_answered_with_metadata(kind: Kind) -> bool {
 }
 
 /// Fails if an administrator's command cannot decode the access policy. Hiding a grant would misreport who has access.
-fn require_policy_level(shared: &NodeShared, admin: &Peer) -> Result<(), Failure> {
+fn require_policy_level(shared: &NodeShared, peer: &Peer, frame: &Frame) -> Result<(), Failure> {
+    if peer.node().is_some() || !frame.kind().is_some_and(is_answered_with_metadata) {
+        return Ok(());
+    }
     let level = shared.access.policy().format_level();
-    if admin.hello().supported_level() >= level {
+    if peer.hello().supported_level() >= level {
         return Ok(());
     }
     let message =

@@ -225,10 +225,13 @@ impl Load {
                 assert!(found.body == random_bytes(round, OBJECT_BYTES[usize::from(round % 2 == 1)]), "{key} differs");
             }),
             Api::DynamoDb => {
-                assert_eq!(self.with_backend(round + 1, |node| get_item(&node.dynamodb, &key))["id"]["S"], key)
+                assert_eq!(self.with_backend(round + 1, |node| get_item(&node.dynamodb, &key))["id"]["S"], key);
             }
             Api::Command => {
-                assert_eq!(self.run(&format!("record get {key} --table load")), format!("round={round}\ntouched=yes\n"))
+                assert_eq!(
+                    self.run(&format!("record get {key} --table load")),
+                    format!("round={round}\ntouched=yes\n")
+                );
             }
         }
     }

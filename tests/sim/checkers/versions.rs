@@ -326,9 +326,9 @@ impl VersionHistory {
         for state in prefix.with_each_current() {
             let list = &state.list;
             let first = list.iter().rposition(|entry| entry.id.is_some_and(|other| other < id)).map_or(0, |at| at + 1);
-            let last = list.iter().position(|entry| entry.id > Some(id)).unwrap_or(list.len());
+            let end = list.iter().position(|entry| entry.id > Some(id)).unwrap_or(list.len());
             let may_be_below = call.condition == Condition::None && list.last().is_some_and(is_unconditional_put);
-            for at in (first..=last).filter(|at| *at == list.len() || may_be_below) {
+            for at in (first..=end).filter(|at| *at == list.len() || may_be_below) {
                 let mut next = state.clone();
                 next.list.insert(at, ListEntry { id: Some(id), content: Some(content), is_due: false });
                 states.push(next);

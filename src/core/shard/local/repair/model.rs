@@ -38,6 +38,7 @@ enum Condition {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct Replica {
     condition: Condition,
     /// Whether the record or the survivors have the write.
