@@ -225,7 +225,8 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
         let output = inspect(&cluster, &[&key]);
         let has_hints =
             output["replicas"].as_array().into_iter().flatten().any(|replica| replica["state"] == "has_hints");
-        if has_hints { Ok(output) } else { Err(output.to_string()) }
+        let has_replied = replica(&output, "n5")["state"] != "no_response";
+        if has_hints && has_replied { Ok(output) } else { Err(output.to_string()) }
     });
     let stale = replica(&output, "n5");
     assert_eq!((&stale["state"], &stale["replaced"]), (&"behind".into(), &siblings.clone().into()), "{output}");
