@@ -7,6 +7,8 @@ use core::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use quorate_dynamodb::InjectedBug as DynamoDbBug;
+use quorate_model::objects::VersionBug;
 use quorate_protocol::membership::MembershipConfig;
 use quorate_protocol::replica::RETRY_WINDOW_MS;
 use quorate_protocol::types::Durability;
@@ -528,6 +530,10 @@ const CLOCK_SKEW_DAYS_MS: u64 = 3 * 24 * 3_600 * 1000;
 /// The largest clock skew in runs with expiring values.
 pub(crate) const CLOCK_SKEW_MS_MAX_WITH_TTL: u64 = 5_000;
 
+/// The bugs whose scenarios include the waits of I51 (late writes are not proposed). Some ordinary runs use them.
+const LATE_WRITE_SCENARIOS: [SimBug; 2] =
+    [SimBug::DynamoDb(DynamoDbBug::WriteWithoutDeadline), SimBug::Version(VersionBug::EnableWithoutWait)];
+
 /// The maximum cluster size in runs with an injected bug.
 const BUG_NODES_MAX: u16 = 6;
 /// The maximum cluster size in simulation runs that exercise the object store, because those runs are slow.
@@ -543,6 +549,13 @@ impl SimOptions {
     /// Derives the options of a run from `seed`, and applies `overrides`.
     #[must_use]
     pub fn generate(seed: u64, overrides: &Overrides) -> Self {
+        let mut rng = SimRng::new(seed, "late writes");
+        if *overrides == (Overrides { trace: overrides.trace, ..Overrides::default() }) && rng.chance(20_000) {
+            let overrides = Overrides { bug: Some(rng.pick(&LATE_WRITE_SCENARIOS)), ..*overrides };
+            let mut options = Self::generate(seed, &overrides);
+            crate::scenarios::apply_scenario(&mut options, &overrides);
+            return Self { bug: None, ..options };
+        }
         // Some workloads are added only to runs without overrides, and these three must not exclude them.
         let others = Overrides { touches: false, snapshots: false, healing: false, ..*overrides };
         let mut options = Self::without_touches(seed, &others, overrides);
