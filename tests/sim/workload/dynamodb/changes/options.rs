@@ -218,11 +218,12 @@ fn provoke(options: &mut SimOptions, bug: InjectedBug) {
             changes.new_items = 1_000_000;
             changes.think_ms = 3_000;
             dynamodb.clients = FIRST_WRITER + 12;
-            dynamodb.duration_ms = 20_000;
+            // Without the wait, a write within its deadline is late, and the run must end before a check repairs it.
+            dynamodb.duration_ms = if bug == Bug::NoWaitForWrites { 6_000 } else { 20_000 };
             dynamodb.sweep_ms = 250;
             dynamodb.stalls = 0;
             dynamodb.write_stalls = 1_000_000;
-            dynamodb.stall_ms_max = 19_000;
+            dynamodb.stall_ms_max = dynamodb.duration_ms - 1_000;
             // The revision of an absent item follows the purge horizon.
             options.purge_tick_ms = 5_000;
         }
