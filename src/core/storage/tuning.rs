@@ -67,7 +67,7 @@ impl Tuning {
 
     /// Returns the database-wide options.
     pub(crate) fn db_options(&self) -> Options {
-        self.base_db_options(Options::default())
+        self.base_db_options("")
     }
 
     /// Returns the database-wide options with which a replay of the write-ahead log stops at a corrupt record, and
@@ -75,14 +75,16 @@ impl Tuning {
     pub(crate) fn replay_options(&self) -> Options {
         // With paranoid checks, any table file that RocksDB loads while it opens the database can fail the open. This
         // defers the loading to a background job, whose error only stops later writes. It has no setter.
-        let deferred = "open_files_async=true;skip_stats_update_on_db_open=true";
-        let options = Options::default().get_options_from_string(deferred).expect("valid RocksDB option string");
-        let mut options = self.base_db_options(options);
+        let mut options = self.base_db_options("open_files_async=true;skip_stats_update_on_db_open=true");
         options.set_paranoid_checks(true);
         options
     }
 
-    fn base_db_options(&self, mut options: Options) -> Options {
+    /// Returns the options that every open shares, and those in the option string `extra`.
+    fn base_db_options(&self, extra: &str) -> Options {
+        // A new log would otherwise allocate a whole write buffer, and take back the space that a full disk has freed.
+        let text = format!("allow_fallocate=false;{extra}");
+        let mut options = Options::default().get_options_from_string(text).expect("valid RocksDB option string");
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_write_buffer_manager(&self.buffers);

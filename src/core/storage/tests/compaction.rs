@@ -224,6 +224,17 @@ fn full_disk_flushes_even_a_short_log_of_deleted_values() {
     }
 }
 
+/// Regression test: a full disk lost more space to an almost empty log than the delete of a table had freed.
+#[test]
+fn log_takes_no_space_in_advance() {
+    let mut fixture = Fixture::new(0, 0, 0);
+    fixture.write(0..1, |key| random_bytes(key, LARGE));
+    let files = std::fs::read_dir(fixture.store.database.db().path()).unwrap().map(Result::unwrap);
+    let logs = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "log"));
+    let allocated: u64 = logs.map(|log| std::os::unix::fs::MetadataExt::blocks(&log.metadata().unwrap()) * 512).sum();
+    assert!((1..MIB).contains(&allocated), "{allocated}");
+}
+
 #[test]
 fn base_level_follows_the_number_of_partitions() {
     let fixture = Fixture::new(1, 3_000, 1_000);
