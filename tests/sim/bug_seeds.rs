@@ -363,6 +363,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          the later write nearly always brings the receipt along",
     ),
     (
+        SimBug::Shard(InjectedBug::ApplyForgottenUuid),
+        "`i3_uuid_whose_receipt_is_gone_does_not_undo_a_delete`: \
+         simulated clients send no UUIDs, and stop retrying before a purge",
+    ),
+    (
         SimBug::Shard(InjectedBug::ProbeTrustsDetector),
         "`i47_wrong_suspicions_of_healthy_owners_do_not_make_a_put_sloppy`: \
          two nodes must adopt the same wrong suspicions of two owners at once",

@@ -198,7 +198,7 @@ impl OperationSpec {
             (Route::Items, "POST") => Self::add_or_resolve(schemas),
             (Route::Items, "PATCH") => Self::write("Change only the expiry of an item or a record", &TOUCH)
                 .headers(MODEL_HEADERS)
-                .errors(&[ErrorCode::NotFound])
+                .errors(&[ErrorCode::NotFound, ErrorCode::WriteIdOutOfRange])
                 .returns(
                     "All values have the new expiry. The request needs ttl_ms or expires_at, and is safe to repeat.",
                     schemas.json_content::<TouchResultJson>(),
@@ -239,9 +239,7 @@ impl OperationSpec {
             (Route::Row | Route::Cell, "DELETE") => Self::write("Delete cells with all their versions", &DELETE)
                 .errors(&[ErrorCode::BodyTimedOut])
                 .returns("The number of deleted cells.", schemas.json_content::<DeleteResultJson>()),
-            (Route::Cell, "PUT") => Self::value_write("Write a cell", &CELL_WRITE, schemas)
-                .body(OCTET_STREAM, &binary)
-                .errors(&[ErrorCode::WriteIdOutOfRange]),
+            (Route::Cell, "PUT") => Self::value_write("Write a cell", &CELL_WRITE, schemas).body(OCTET_STREAM, &binary),
             (Route::Row | Route::Cell, _) => {
                 let query = match route {
                     Route::Cell => &CELL,
@@ -385,13 +383,14 @@ impl OperationSpec {
     fn value_write(summary: &'static str, query: &'static QuerySpec, schemas: &mut Schemas) -> Self {
         let description = "The write succeeded. The body lists the nodes that stored it.";
         let write = Self::write(summary, query).headers(MODEL_HEADERS).errors(&[ErrorCode::BodyTimedOut]);
+        let write = write.errors(&[ErrorCode::WriteIdOutOfRange]);
         write.response(StatusCode::OK, description, schemas.json_content::<WriteResultJson>(), &[CONTEXT, WRITE_ID])
     }
 
     fn item_write(summary: &'static str, query: &'static QuerySpec, schemas: &mut Schemas) -> Self {
         let mut write = Self::value_write(summary, query, schemas).headers(WRITE_HEADERS);
         write.successes[0].headers = &[CONTEXT, WRITE_ID, ETAG];
-        write.errors(&[ErrorCode::ConditionFailed, ErrorCode::WriteIdOutOfRange])
+        write.errors(&[ErrorCode::ConditionFailed])
     }
 
     fn add_or_resolve(schemas: &mut Schemas) -> Self {

@@ -51,7 +51,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::Route;
-use super::kv::{expiry_from_ttl, new_write_id, write_mode};
+use super::kv::{expiry_from_ttl, new_write_id, write_error, write_mode};
 use super::record::RawObject;
 use super::register::{self, ResolutionJson};
 use super::touch::TouchResultJson;
@@ -375,7 +375,7 @@ impl Operation<'_> {
             Ok(request) => state.shards.put(client, request, attempt, timeout).await.map_err(ApiError::from),
             Err(api_error) => Err(api_error),
         };
-        result.map(OperationResult::Write).map_err(|api_error| api_error.with_write_id(write_id))
+        result.map(OperationResult::Write).map_err(|error| write_error(state, error, write_id))
     }
 
     async fn write_linearizable(

@@ -23,11 +23,11 @@ use quorate_frontend::system::random;
 use quorate_model::expiry::{Ttl, request_expiry};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, Expiry, WallTime, WriteId};
-use quorate_protocol::wire::{GetReply, GetRequest, PutRequest, WriteMode};
+use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, PutRequest, WriteMode};
 
 use super::{Route, register, touch};
 use crate::access::{client_identity, read_body};
-use crate::error::{ApiError, bad_input};
+use crate::error::{ApiError, ErrorCode, bad_input};
 use crate::parameter_names::{DELETE, READ, WRITE};
 use crate::parameters::{QueryParams, attempt_header, context_header, keep_expiry_header, wants_json, write_id_header};
 use crate::response::WRITE_ID;
@@ -74,7 +74,7 @@ async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, 
         return Box::pin(register::write(state, parts, address, body)).await;
     }
     let result = write_with_id(state, parts, address, body, write_id).await;
-    result.map_err(|error| error.with_write_id(write_id))
+    result.map_err(|error| write_error(state, error, write_id))
 }
 
 async fn write_with_id(
@@ -145,6 +145,16 @@ pub(crate) fn write_mode(is_delete: bool, has_no_context: bool, sibling: bool) -
 /// Returns the write ID that the client supplied, or a new one.
 pub(crate) fn write_id_or_new(state: &AppState, headers: &HeaderMap) -> Result<WriteId, ApiError> {
     Ok(write_id_header(headers)?.unwrap_or_else(|| new_write_id(state.backend.now())))
+}
+
+/// Completes the error of a write to an ordinary table. If a node has refused the ID as too old, offers a new one.
+pub(crate) fn write_error(state: &AppState, error: ApiError, write_id: WriteId) -> ApiError {
+    if error.code != ErrorCode::Failed(FailureCode::NotApplied) {
+        return error.with_write_id(write_id);
+    }
+    // The microsecond separates the cells of a batch.
+    let next = new_write_id(state.backend.now()).with_microsecond(write_id.microsecond());
+    ApiError::write_id_out_of_range(&error.to_string(), next).with_write_id(write_id)
 }
 
 /// Generates a time-ordered write ID.

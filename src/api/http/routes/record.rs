@@ -27,7 +27,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::Route;
-use super::kv::write_id_or_new;
+use super::kv::{write_error, write_id_or_new};
 use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, bad_input};
 use crate::parameter_names::{READ, RECORD_UPDATE};
@@ -79,7 +79,7 @@ async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
 
 async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let write_id = write_id_or_new(state, &parts.headers)?;
-    write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
+    write_with_id(state, parts, body, write_id).await.map_err(|error| write_error(state, error, write_id))
 }
 
 async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: WriteId) -> Result<Response, ApiError> {

@@ -30,7 +30,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
-use super::kv::write_id_or_new;
+use super::kv::{write_error, write_id_or_new};
 use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, bad_input};
 use crate::parameter_names::decode;
@@ -106,7 +106,7 @@ async fn read(state: &AppState, parts: &Parts, query: &parameter_names::QuerySpe
 
 async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let mut write_id = write_id_or_new(state, &parts.headers)?;
-    write_with_id(state, parts, body, &mut write_id).await.map_err(|error| error.with_write_id(write_id))
+    write_with_id(state, parts, body, &mut write_id).await.map_err(|error| write_error(state, error, write_id))
 }
 
 async fn write_with_id(

@@ -25,7 +25,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
-use super::kv::{attempt_of, write_id_or_new};
+use super::kv::{attempt_of, write_error, write_id_or_new};
 use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
 use crate::parameter_names::{QuerySpec, decode};
@@ -63,7 +63,7 @@ pub(crate) async fn serve(state: &AppState, parts: &Parts, body: Body) -> Result
         Method::GET | Method::HEAD => read(state, parts).await,
         Method::POST => {
             let write_id = write_id_or_new(state, &parts.headers)?;
-            write(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
+            write(state, parts, body, write_id).await.map_err(|error| write_error(state, error, write_id))
         }
         _ => Err(ApiError::no_such_method(Route::Values, "a set")),
     }

@@ -14,7 +14,7 @@ use quorate_protocol::types::{Address, WriteId};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::kv::read_value;
+use super::kv::{read_value, write_error};
 use crate::access::client_identity;
 use crate::error::{ApiError, bad_input};
 use crate::parameter_names::TOUCH;
@@ -61,5 +61,9 @@ pub(super) async fn touch(
         address.table().require_ordinary("touches with a write ID")?;
     }
     let store = state.store(client, timeout).with_shared_timeout().with_accounting(state.reply_charges());
-    Ok(TouchResultJson { touched: expiry::touch(&store, address, ttl, w, supplied).await? })
+    let touched = expiry::touch(&store, address, ttl, w, supplied).await.map_err(|failure| match supplied {
+        Some((write_id, _)) if !address.table().is_linearizable() => write_error(state, failure.into(), write_id),
+        _ => failure.into(),
+    })?;
+    Ok(TouchResultJson { touched })
 }

@@ -140,3 +140,14 @@ fn open_listener_rejects_browsers_at_addresses_without_fetch_metadata() {
     }
     closed.send(&request("/healthz", "192.168.1.7", "Mozilla/5.0")).assert_status(200);
 }
+
+#[test]
+fn first_attempt_whose_id_is_too_old_is_offered_a_new_one() {
+    for (method, target) in [("PUT", "/v1/kv/t/k"), ("PATCH", "/v1/kv/t/k?ttl_ms=1000")] {
+        let server = TestServer::open();
+        server.backend.fail(FailureCode::NotApplied, "the ID is too old", Vec::new());
+        let request = call(method, target).header("Quorate-Write-Id", ID).header("Quorate-Attempt", "1");
+        let refused = server.send(&request).assert_error(409, "write_id_out_of_range", &["too old"]).json();
+        assert!(refused["error"]["next_write_id"].is_string(), "{refused}");
+    }
+}

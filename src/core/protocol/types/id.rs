@@ -154,6 +154,12 @@ impl WriteId {
         (Duration::from_millis(time.as_millis().abs_diff(now.as_millis())) <= limit).then_some(time)
     }
 
+    /// Returns whether the ID has the version and the variant of a `UUIDv7`, and is not from [`WriteId::generate`].
+    #[must_use]
+    pub fn is_uuid_v7(self) -> bool {
+        self.as_u128() >> 76 & 0xf == 7 && self.caller() >> 62 == 0b10 && self.created_at().is_none()
+    }
+
     /// Returns the time at which the ID was generated, or `None` if it is not from [`WriteId::generate`].
     #[must_use]
     pub fn created_at(self) -> Option<super::WallTime> {

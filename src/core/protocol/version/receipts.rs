@@ -14,8 +14,8 @@
 //!
 //! A receipt is purged with the tombstones of its age, and a record keeps only the newest [`RECEIPTS_MAX`]. An evicted
 //! ID that Quorate generated is time-ordered, so the record can still reject its attempts instead of executing them
-//! again ([`Receipts::may_have_evicted`]). An evicted ID is forgotten if a caller supplied it, or if it is from
-//! a clock that is ahead.
+//! again ([`Receipts::may_have_evicted`]). For other IDs, it knows only the time up to which it may have evicted
+//! receipts ([`Receipts::complete_after`]). An evicted ID is forgotten if it is from a clock that is ahead.
 
 #[cfg(feature = "fault-injection")]
 use super::join_bug::{JoinBug, has_bug};
@@ -109,6 +109,15 @@ impl Receipts {
     #[must_use]
     pub fn may_have_evicted(&self, write_id: WriteId) -> bool {
         self.evicted().is_some_and(|evicted| write_id <= evicted.write_id) && write_id.created_at().is_some()
+    }
+
+    /// Returns the oldest timestamp in a full list. No evicted receipt is newer.
+    #[must_use]
+    pub fn complete_after(&self) -> Option<Hlc> {
+        if self.entries.len() < RECEIPTS_MAX {
+            return None;
+        }
+        self.entries.iter().map(|receipt| receipt.stamp).min()
     }
 
     fn add(&mut self, receipt: Receipt) {

@@ -49,8 +49,8 @@ named_enum! {
         /// The write would exceed the limit on the number or size of the item's siblings. This attempt was not applied.
         /// Read the item, and write with the causal context of that read.
         TooManySiblings = "too_many_siblings",
-        /// Too few owners of a linearizable item were available. This attempt of the write was not applied and never
-        /// will be.
+        /// Too few owners of a linearizable item were available, or the ID of a put's first attempt is too old. This
+        /// attempt of the write was not applied and never will be.
         NotApplied = "not_applied",
     }
 }

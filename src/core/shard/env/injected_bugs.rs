@@ -39,6 +39,8 @@ pub enum InjectedBug {
     StampCheckedWithIdTime,
     /// Violates I3 (retries are idempotent): a timestamp is raised above versions that the attempt does not follow.
     StampAboveItem,
+    /// Violates I3 (retries are idempotent): an attempt with a `UUIDv7` is executed although its receipt may be gone.
+    ApplyForgottenUuid,
     /// An overwrite is not stamped above a version that its pre-read found, if another write has replaced that since.
     StampBelowPreRead,
     /// A restoring put is stamped like an ordinary one, and outranks a write that its coordinator has missed.

@@ -74,6 +74,10 @@ pub(super) fn may_forward_after(
     if env.has_bug(InjectedBug::FailWithoutForwarding) && code != FailureCode::Unreadable {
         return false;
     }
+    // The next owner would get a repeat, and could no longer tell the client to use a later write ID.
+    if code == FailureCode::NotApplied && header.kind == Kind::Put.as_u8() {
+        return false;
+    }
     let is_sender = header.is_unrouted();
     let is_wanted =
         code == FailureCode::Unreadable || is_sender && code.is_retryable() && code != FailureCode::Overloaded;
@@ -340,6 +344,10 @@ impl Forwarder {
         }
         let failure = (frame.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&frame.body, "error"));
         let mut failure = failure.and_then(Result::ok);
+        if let Some(failure) = failure.as_mut().filter(|failure| may_be_overtaken(forward, failure)) {
+            *failure =
+                Failure::new(FailureCode::TimedOut, format!("{failure}; another owner may still apply the write"));
+        }
         let code = failure.as_ref().map(|failure| failure.code);
         if code.is_some_and(|code| !code.may_have_applied()) {
             forward.record_refusal(peer);
@@ -348,7 +356,7 @@ impl Forwarder {
             if cx.env().has_bug(InjectedBug::RelayMissedQuorum) && code.may_have_applied() {
                 return true;
             }
-            !code.is_retryable()
+            !code.is_retryable() || code == FailureCode::NotApplied && forward.kind == Kind::Put
         };
         if let Some(failure) = failure.take_if(|failure| !is_relayed(failure.code)) {
             // The client would take `Stopping` to mean that this node is shutting down.
@@ -432,6 +440,11 @@ impl Forwarder {
         forward.timeout_at = now.after(delay);
         replicator.in_flight.set_timer(now.after(delay), id, TimerKind::ReplicaTimeout);
     }
+}
+
+/// Returns whether `failure` says that a put has no effect, although a repeat may still apply it.
+fn may_be_overtaken(forward: &ForwardedRequest, failure: &Failure) -> bool {
+    forward.repeated && forward.kind == Kind::Put && failure.code == FailureCode::NotApplied
 }
 
 /// Returns whether a busy link explains why the owner has not replied: I36 (congestion is not failure).

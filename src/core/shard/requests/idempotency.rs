@@ -27,16 +27,23 @@
 //! instead. An earlier use of its ID is a conflict if that was a put, a delete or an update with other changes. If
 //! either fingerprint is of an [unknown kind](OriginKind::Unknown), the update is a retry.
 //!
+//! # Forgotten IDs
+//!
+//! An attempt whose receipt may be gone is rejected with `FailureCode::OutcomeUnknown`. A first attempt with a `UUIDv7`
+//! gets `FailureCode::NotApplied` instead, because its client's clock may merely be slow. A client that still waits for
+//! that reply has sent no other attempt, and can start again with a later ID.
+//!
 //! # Limitations
 //!
 //! A late attempt is executed as a new write in two cases:
 //!
 //! - The first attempt was stored but never acknowledged, has been replaced, and has left the recent-writes logs. They
 //!   keep at most 15 minutes and 11,000 writes per partition, as memory allows, and do not move with it.
-//! - The write's receipt has been purged, or has been evicted and the ID was supplied by the caller. An evicted ID that
-//!   Quorate generated is rejected with `FailureCode::OutcomeUnknown` instead.
+//! - The write's receipt has been purged or evicted, and its ID has no recent time. A purge also ends the protection of
+//!   an ID that Quorate generated, because all IDs of an import have the time of its start.
 
-use quorate_protocol::types::limits::RECEIPTS_MAX;
+use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
+use quorate_protocol::types::{Hlc, WriteId};
 use quorate_protocol::version::{CausalContext, Dot, OriginKind, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
 
@@ -52,8 +59,8 @@ use crate::local::{ShardContext, StoreCause, StoredItem};
 enum WriteIdStatus {
     /// No earlier write is known to have used the put's write ID, so the put is not a retry.
     Unused,
-    /// It is unknown whether the put is a retry. Its write ID was not found, but may have been evicted from the item's
-    /// list of past write IDs.
+    /// It is unknown whether the put is a retry. Its write ID was not found, but its receipt may have been evicted or
+    /// purged.
     Forgotten,
     /// The put is a retry of the write with this dot.
     Retry(Dot),
@@ -88,10 +95,15 @@ pub(super) fn try_handle_retry(
         WriteIdStatus::Unused => return false,
         WriteIdStatus::Retry(dot) => (dot, put.fingerprint()),
         WriteIdStatus::PatchRetry(dot, fingerprint) => (dot, fingerprint),
+        WriteIdStatus::Forgotten if !put.is_repeat && write_id.is_uuid_v7() => {
+            let message = format!("write ID {write_id} is too old to rule out a duplicate; check the client's clock");
+            replicator.reject(cx, id, &Failure::new(FailureCode::NotApplied, message));
+            return true;
+        }
         WriteIdStatus::Forgotten => {
             let message = format!(
-                "cannot determine whether write ID {write_id} was already applied: the item has had more than \
-                 {RECEIPTS_MAX} retried writes since the ID was generated; read the item before writing again, and \
+                "cannot determine whether write ID {write_id} was already applied: the ID is older than purge_after, \
+                 or than the item's {RECEIPTS_MAX} newest retried writes; read the item before writing again, and \
                  check the client's clock"
             );
             replicator.reject(cx, id, &Failure::new(FailureCode::OutcomeUnknown, message));
@@ -154,7 +166,7 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     let reported = put.stage.reads().into_iter().flat_map(|reads| &reads.prior_writes);
     let logged = cx.logged_writes(operation.item_ref(), write_id).chain(reported.copied());
     let prior_writes: Vec<_> = versions.chain(receipts).chain(logged.filter(|(dot, _)| item.knows(*dot))).collect();
-    if prior_writes.is_empty() && item.receipts().may_have_evicted(write_id) {
+    if prior_writes.is_empty() && may_have_lost_receipt(cx, item, write_id) {
         return WriteIdStatus::Forgotten;
     }
     if put.request.mode == WriteMode::Patch && !prior_writes.is_empty() {
@@ -170,6 +182,22 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     let has_unreplaced = || item.versions().iter().any(|version| put.context.covers(version.dot));
     let has_nothing_to_replace = || !has_unreplaced() && covers_context(cx, operation, item, &put.context);
     classify_write_id(&prior_writes, put.fingerprint(), &put.context, has_nothing_to_replace)
+}
+
+/// Returns whether `item` may have evicted or purged a receipt of `write_id`.
+fn may_have_lost_receipt(cx: &ShardContext<'_>, item: &Siblings, write_id: WriteId) -> bool {
+    if !write_id.is_uuid_v7() {
+        return item.receipts().may_have_evicted(write_id);
+    }
+    if cx.env().has_bug(InjectedBug::ApplyForgottenUuid) {
+        return false;
+    }
+    let now = cx.env().corrected_wall_time(cx.now());
+    let Some(time) = write_id.recent_time(now) else { return false };
+    // Neither a cut from clocks that were ahead nor a short `purge_after` may lock out the clients of the present.
+    let is_evicted = item.receipts().complete_after().is_some_and(|stamp| (time..=now).contains(&stamp.wall_time()));
+    let is_purged = Hlc::at(time) < cx.env().purge.horizon && Hlc::at(now).ahead_of(time) > HLC_AHEAD_MAX;
+    is_evicted || is_purged
 }
 
 /// Decides whether a put is a new write, a retry or an invalid reuse of a write ID, given the earlier writes with that

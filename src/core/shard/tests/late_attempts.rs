@@ -1,5 +1,7 @@
 //! Tests of the rules that keep an abandoned attempt from undoing later writes (see `requests::write_order`).
 
+use quorate_protocol::types::limits::RECEIPTS_MAX;
+
 use super::*;
 
 /// A write ID without a time.
@@ -304,5 +306,51 @@ fn put_takes_over_the_receipts_that_its_predecessor_closed() {
         let item = cluster.stored_item(0, &k);
         assert_eq!(item.receipts().entries()[0].covered_at, Some(item.version(reply.dot).unwrap().hlc), "put {id}");
         token = reply.token;
+    }
+}
+
+/// Returns a `UUIDv7` from a clock that is `lag` behind.
+fn uuid(cluster: &TestCluster, lag: Duration) -> u128 {
+    (u128::from(cluster.now.wall_time.as_millis()) - lag.as_millis()) << 80 | 7 << 76 | 1 << 63
+}
+
+#[test]
+fn i3_uuid_whose_receipt_is_gone_does_not_undo_a_delete() {
+    for (purges, bug) in
+        [false, true].into_iter().flat_map(|purges| [(purges, None), (purges, Some(InjectedBug::ApplyForgottenUuid))])
+    {
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let k = address("k");
+        let retried = overwrite_request(&k, uuid(&cluster, Duration::ZERO), "retried");
+        cluster.repeat(0, &retried).unwrap_put();
+        for _ in 0..if purges { 1 } else { RECEIPTS_MAX } {
+            cluster.advance(Duration::from_millis(1));
+            cluster.repeat(0, &blind_delete_request(&k, uuid(&cluster, Duration::ZERO))).unwrap_put();
+        }
+        if purges {
+            cluster.jump_time(2 * HLC_AHEAD_MAX);
+            cluster.purge();
+        }
+        super::retries::clear_recent_writes(&mut cluster);
+        cluster.inject_bug(bug);
+        let responses = [cluster.put(1, &retried), cluster.repeat(1, &retried)];
+        assert_values(&mut cluster, &k, if bug.is_some() { &["retried"] } else { &[] });
+        if bug.is_none() {
+            let codes = responses.map(|response| response.unwrap_failure().code);
+            assert_eq!(codes, [FailureCode::NotApplied, FailureCode::OutcomeUnknown]);
+        }
+    }
+}
+
+#[test]
+fn uuid_from_before_the_horizon_is_accepted_or_can_be_replaced_at_any_node() {
+    let KeyFixture { mut cluster, k, .. } = five_nodes();
+    cluster.purge();
+    let minutes = Duration::from_mins(4);
+    assert!(WriteId::new(uuid(&cluster, minutes)).sequence() < cluster.purge_state().horizon);
+    cluster.repeat(0, &overwrite_request(&k, uuid(&cluster, minutes), "v")).unwrap_put();
+    let slow = overwrite_request(&k, uuid(&cluster, Duration::from_hours(2)), "slow");
+    for at in 0..5 {
+        assert_eq!(cluster.put(at, &slow).unwrap_failure().code, FailureCode::NotApplied);
     }
 }

@@ -7,7 +7,7 @@ use super::purge::is_resurrected;
 use super::*;
 
 /// Empties all recent-writes logs, as a burst of writes to other items would.
-fn clear_recent_writes(cluster: &mut TestCluster) {
+pub(super) fn clear_recent_writes(cluster: &mut TestCluster) {
     for at in 0..cluster.nodes.len() {
         cluster.nodes[at].disk.items.retain(|(_, key), _| key[0] != KeyKind::LogEntry as u8);
         cluster.restart(at);

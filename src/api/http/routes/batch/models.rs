@@ -10,7 +10,7 @@ use quorate_protocol::wire::PutReply;
 
 use super::{Operation, OperationResult, bad_input, parse_key_part};
 use crate::error::ApiError;
-use crate::routes::kv::new_write_id;
+use crate::routes::kv::{new_write_id, write_error};
 use crate::routes::record::{RawObject, partial_update, replacement};
 use crate::routes::row::{column_family, put_cell};
 use crate::routes::touch::touch;
@@ -68,7 +68,7 @@ impl Operation<'_> {
         let mut write_id = supplied.map_or_else(new_id, |(write_id, _)| write_id);
         let attempt = supplied.map(|(_, attempt)| attempt);
         let written = self.write_record_or_cell(state, client, address, &mut write_id, attempt, timeout).await;
-        written.map(OperationResult::Write).map_err(|error| error.with_write_id(write_id))
+        written.map(OperationResult::Write).map_err(|error| write_error(state, error, write_id))
     }
 
     async fn write_record_or_cell(
