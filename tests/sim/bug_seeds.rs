@@ -368,6 +368,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          simulated clients send no UUIDs, and stop retrying before a purge",
     ),
     (
+        SimBug::Shard(InjectedBug::AbsentTouchWithoutReceipt),
+        "`i3_late_touch_spares_a_value_that_its_retry_has_not_found`: \
+         the checkers let the attempts of a repeated touch take effect at any time",
+    ),
+    (
         SimBug::Shard(InjectedBug::ProbeTrustsDetector),
         "`i47_wrong_suspicions_of_healthy_owners_do_not_make_a_put_sloppy`: \
          two nodes must adopt the same wrong suspicions of two owners at once",

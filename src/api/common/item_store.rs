@@ -395,6 +395,10 @@ impl TimedItemStore for NodeItemStore {
         (failure.cause != FailureCause::MalformedReply).then_some(failure.code)
     }
 
+    fn lists_copies(failure: &Failure) -> bool {
+        !failure.stored.is_empty()
+    }
+
     fn is_unavailable(failure: &Failure) -> bool {
         Self::failure_code(failure).is_some_and(FailureCode::is_retryable)
     }

@@ -8,9 +8,10 @@ use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WallTime, WriteId};
-use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
+use quorate_protocol::register::{Change, Condition, Outcome, ReceiptKey};
+use quorate_protocol::types::{Address, Expiry, ExpiryError, Hlc, Strictness, WallTime, WriteId};
+use quorate_protocol::wire::{Decision, Failure, FailureCode, UpdateRequest, WriteMode};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::item_store::{Attempt, QuorumOptions, TimedItemStore};
 use crate::registers::{self, RegisterStore, Snapshot, WriteError};
@@ -18,6 +19,8 @@ use crate::registers::{self, RegisterStore, Snapshot, WriteError};
 /// The number of times that a touch starts over because the item has changed. It bounds the load of a touch that keeps
 /// losing against other writers.
 const TOUCH_ROUNDS_MAX: usize = 32;
+/// The age up to which the ID of a touch may get a later sequence number. An item keeps its receipts for this long.
+const TOUCH_ID_AGE_MAX_MS: u64 = 5 * 60_000;
 
 /// The expiry that a caller requests for a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,8 +81,8 @@ pub fn kept_expiry(ends: impl IntoIterator<Item = Option<WallTime>>) -> Expiry {
 /// Changes the expiry of all values of an item, and returns their number. An absent item has none, and stays absent.
 ///
 /// `w` is the write quorum in an ordinary table, or 0 for the default. A touch is always strict. `supplied` is the ID
-/// of a client that repeats the whole call in an ordinary table. The receipt of its repeat keeps an abandoned attempt
-/// from changing the expiry of a later write.
+/// of a client that repeats the whole call. The receipt of its repeat keeps an abandoned attempt from changing
+/// the expiry of a later write.
 ///
 /// # Errors
 /// A touch that fails may still take effect, and is safe to repeat.
@@ -95,7 +98,7 @@ where
 {
     let expires_at = request_expiry(Some(ttl), || store.now())?;
     if address.table().is_linearizable() {
-        return touch_register(store, address, expires_at).await;
+        return touch_register(store, address, expires_at, supplied).await;
     }
     let quorum = QuorumOptions { r: 0, w, strictness: Strictness::Strict };
     let mut rounds = 0;
@@ -108,8 +111,11 @@ where
             // The reply counts no value if the new expiry time has already passed.
             result => return result.map(|reply| reply.versions.max(1)),
         };
-        // A conflict means an absent item, unless the client has reused its ID.
-        if supplied.is_none() || store.get(quorum.get(address.clone())).await?.versions.is_empty() {
+        // A conflict means an absent item, unless the client has reused its ID. Only the former stores a receipt.
+        if supplied.is_none()
+            || S::lists_copies(&error)
+            || store.get(quorum.get(address.clone())).await?.versions.is_empty()
+        {
             return Ok(0);
         }
         rounds += 1;
@@ -120,19 +126,60 @@ where
 }
 
 /// Writes the value of a linearizable item again if its revision is unchanged.
-async fn touch_register<S: RegisterStore>(store: &S, address: &Address, expires_at: Expiry) -> Result<u16, S::Error> {
+async fn touch_register<S: RegisterStore>(
+    store: &S,
+    address: &Address,
+    expires_at: Expiry,
+    supplied: Option<(WriteId, Attempt)>,
+) -> Result<u16, S::Error> {
     let mut item = Snapshot::read(store, address).await?;
+    let mut last_sequence = Hlc::ZERO;
     for _ in 0..TOUCH_ROUNDS_MAX {
-        let Some(value) = item.value else { return Ok(0) };
-        let change = Change::Put { value, expires_at, preserved_time: None };
-        let written = registers::write(store, address.clone(), Condition::Revision(item.revision), change).await;
-        match written.map_err(WriteError::into_cause)?.current {
+        let (condition, change) = match (item.value, supplied) {
+            (Some(value), _) => {
+                (Condition::Revision(item.revision), Change::Put { value, expires_at, preserved_time: None })
+            }
+            // This cancels the other attempts, which could find a later value.
+            (None, Some((_, Attempt::Repeat))) => (Condition::None, Change::Resolve),
+            (None, _) => return Ok(0),
+        };
+        let written = match supplied {
+            Some((write_id, _)) => write_once(store, address, write_id, &mut last_sequence, condition, change).await,
+            None => registers::write(store, address.clone(), condition, change).await,
+        };
+        let decision = written.map_err(WriteError::into_cause)?;
+        match decision.current {
             None => return Ok(1),
+            Some(_) if decision.outcome == Outcome::Canceled => return Ok(0),
             Some(current) => item = Snapshot::from_reply::<S>(current)?,
         }
     }
     let message = format!("the item changed {TOUCH_ROUNDS_MAX} times during the touch; nothing was written; retry");
     Err(S::local_error(Failure::new(FailureCode::NotApplied, message)))
+}
+
+/// Sends a write of the touch `supplied`, whose attempts each read another revision. The item applies at most one.
+///
+/// The writes are numbered from the time in the ID, so the item refuses them once it may have dropped their receipt.
+async fn write_once<S: RegisterStore>(
+    store: &S,
+    address: &Address,
+    supplied: WriteId,
+    last_sequence: &mut Hlc,
+    condition: Condition,
+    change: Change,
+) -> Result<Decision, WriteError<S::Error>> {
+    let now = store.now();
+    let id_time = supplied.recent_time(now);
+    let start = registers::spread(store, Hlc::at(id_time.map_or(now, |time| time.min(now))));
+    let caller = xxh3_64(&supplied.as_u128().to_be_bytes());
+    let write_id = WriteId::of_caller(caller, start.max(last_sequence.tick(start.wall_time())));
+    let mut request = UpdateRequest::new(address.clone(), write_id, condition, change);
+    request.receipt_key = ReceiptKey::Caller;
+    let renumber_until = id_time.map(|time| WallTime::from_millis(time.as_millis() + TOUCH_ID_AGE_MAX_MS));
+    let decision = registers::write_in_range(store, &mut request, renumber_until).await;
+    *last_sequence = request.write_id.sequence();
+    decision
 }
 
 #[cfg(test)]

@@ -116,6 +116,11 @@ pub trait TimedItemStore: ItemStore {
     /// Returns the code with which a node rejected the request.
     fn failure_code(error: &Self::Error) -> Option<FailureCode>;
 
+    /// Returns whether `error` lists nodes that have stored the write. By default, none does.
+    fn lists_copies(_error: &Self::Error) -> bool {
+        false
+    }
+
     /// Returns whether `error` means that the replicas were unavailable, so the item's state is unknown.
     fn is_unavailable(error: &Self::Error) -> bool;
 }

@@ -41,7 +41,7 @@ class Endpoint:
         return CasWrite(write_id, self.transport) if self.table.endswith(".cas") else Write(write_id)
 
     def new_touch(self) -> Write:
-        # A node takes no ID for a touch in a `.cas` table, so it could apply an abandoned attempt to a later value.
+        # A node of 0.5.0 takes no ID for a touch in a `.cas` table, and could apply an old attempt to a later value.
         return UnrepeatableWrite() if self.table.endswith(".cas") else Write(None)
 
     def touch_options(self, ttl: Expiry) -> Fields:

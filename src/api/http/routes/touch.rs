@@ -57,9 +57,6 @@ pub(super) async fn touch(
     if w != 0 {
         address.table().require_ordinary("read or write quorums")?;
     }
-    if supplied.is_some() {
-        address.table().require_ordinary("touches with a write ID")?;
-    }
     let store = state.store(client, timeout).with_shared_timeout().with_accounting(state.reply_charges());
     let touched = expiry::touch(&store, address, ttl, w, supplied).await.map_err(|failure| match supplied {
         Some((write_id, _)) if !address.table().is_linearizable() => write_error(state, failure.into(), write_id),

@@ -177,3 +177,23 @@ fn batch_supports_conditions_additions_and_resolves() {
         assert_eq!(results[0].pointer(pointer), Some(&expected), "{name} {fields}: {results}");
     }
 }
+
+#[test]
+fn late_touch_spares_a_value_that_followed_its_retry() {
+    for was_present in [false, true] {
+        let server = TestServer::open();
+        let write_id = new_write_id(wall_clock()).to_string();
+        let touch = |attempt: &str| {
+            let request = call("PATCH", format!("{ITEM}?ttl_ms=3600000"));
+            request.header("Quorate-Write-Id", write_id.as_str()).header("Quorate-Attempt", attempt)
+        };
+        if was_present {
+            server.send(&put(ITEM, "old")).assert_status(200);
+        }
+        let status = if was_present { 200 } else { 404 };
+        server.send(&touch("2")).assert_status(status);
+        let written = etag(&server.send(&put(ITEM, "new")).assert_status(200));
+        server.send(&touch("1")).assert_status(status);
+        assert_eq!(etag(&server.send(&get(ITEM))), written);
+    }
+}

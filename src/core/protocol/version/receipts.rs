@@ -45,6 +45,10 @@ pub struct Receipt {
 }
 
 impl Receipt {
+    /// The `dot` of a touch that has found no value. No write has this dot and no vector covers it, so the receipt
+    /// neither closes nor affects a version. It needs format level 5.
+    pub const NO_VERSION: Dot = Dot::from_bits(u128::MAX);
+
     const fn identity(&self) -> (WriteId, Dot, u64) {
         (self.write_id, self.dot, self.fingerprint.to_bits())
     }

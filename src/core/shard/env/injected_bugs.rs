@@ -41,6 +41,8 @@ pub enum InjectedBug {
     StampAboveItem,
     /// Violates I3 (retries are idempotent): an attempt with a `UUIDv7` is executed although its receipt may be gone.
     ApplyForgottenUuid,
+    /// Violates I3 (retries are idempotent): the repeat of a touch that finds no value leaves no receipt.
+    AbsentTouchWithoutReceipt,
     /// An overwrite is not stamped above a version that its pre-read found, if another write has replaced that since.
     StampBelowPreRead,
     /// A restoring put is stamped like an ordinary one, and outranks a write that its coordinator has missed.

@@ -36,14 +36,14 @@ use quorate_protocol::types::{Consistency, PartitionId, Strictness, TableClass};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, PutRequest, ReplicaConfigReply, Request,
-    RequestBody, Step, UpdateRequest, decode_control, encode_control,
+    RequestBody, Step, UpdateRequest, WriteMode, decode_control, encode_control,
 };
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
 use super::replicate::Replicator;
 use super::timers::TimerKind;
 use super::witness::PROBE_POLL_INTERVAL;
-use crate::env::{InjectedBug, Output, OwnerStatus, Source, deadline_of};
+use crate::env::{InjectedBug, Output, OwnerStatus, ShardEnv, Source, deadline_of};
 use crate::local::{ShardContext, ShardEvent};
 
 /// Timeout for a forwarded request, as a multiple of the timeout for a single replica request. It is longer because the
@@ -344,7 +344,7 @@ impl Forwarder {
         }
         let failure = (frame.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&frame.body, "error"));
         let mut failure = failure.and_then(Result::ok);
-        if let Some(failure) = failure.as_mut().filter(|failure| may_be_overtaken(forward, failure)) {
+        if let Some(failure) = failure.as_mut().filter(|failure| may_be_overtaken(cx.env(), forward, failure)) {
             *failure =
                 Failure::new(FailureCode::TimedOut, format!("{failure}; another owner may still apply the write"));
         }
@@ -443,8 +443,13 @@ impl Forwarder {
 }
 
 /// Returns whether `failure` says that a put has no effect, although a repeat may still apply it.
-fn may_be_overtaken(forward: &ForwardedRequest, failure: &Failure) -> bool {
-    forward.repeated && forward.kind == Kind::Put && failure.code == FailureCode::NotApplied
+fn may_be_overtaken(env: &ShardEnv, forward: &ForwardedRequest, failure: &Failure) -> bool {
+    let RequestBody::Put(put) = &forward.body else { return false };
+    let is_absent_without_receipt =
+        put.mode == WriteMode::Touch && failure.code == FailureCode::Conflict && failure.stored.is_empty();
+    let awaits_receipt =
+        is_absent_without_receipt && !forward.unanswered.is_empty() && env.view.formats.enables(GatedFix::LastTouch);
+    forward.repeated && (failure.code == FailureCode::NotApplied || awaits_receipt)
 }
 
 /// Returns whether a busy link explains why the owner has not replied: I36 (congestion is not failure).

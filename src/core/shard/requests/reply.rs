@@ -4,11 +4,13 @@
 //! I7 (acknowledgments are accurate).
 
 use quorate_protocol::types::{Hlc, plural};
+use quorate_protocol::version::Receipt;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, Reply, StoredCopies, StoredCopy};
 
 use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage, PutStage};
 use super::overwrite::can_skip_read_quorum;
+use super::touch::no_value;
 use super::write::has_all_history;
 use crate::anti_entropy::ExchangePair;
 use crate::local::{ShardContext, ShardEvent};
@@ -43,12 +45,18 @@ pub(super) fn send_put_reply(cx: &mut ShardContext<'_>, operation: &Operation) {
     let put = operation.request.put();
     let PutStage::Minted { dot, token, versions } = &put.stage else { return };
     let Some(PutResponse::Reply { copies: acks }) = operation.write.as_ref().map(WriteQuorum::response) else { return };
+    let copies = stored_copies(operation, &cx.env().view, &acks);
+    if *dot == Receipt::NO_VERSION {
+        // The copies of the receipt distinguish this conflict from the reuse of a write ID.
+        let failure = Failure { stored: copies, ..no_value() };
+        return cx.env_mut().reply_failure(operation.source, operation.correlation, &failure);
+    }
     let reply = PutReply {
         dot: *dot,
         write_id: put.request.write_id,
         versions: *versions,
         token: token.clone(),
-        stored: StoredCopies { copies: stored_copies(operation, &cx.env().view, &acks) },
+        stored: StoredCopies { copies },
     };
     let header = cx.env().response_header(Kind::PutReply, operation.correlation);
     let header = if put.is_repeat { header.as_repeat() } else { header };

@@ -4,6 +4,9 @@
 //! merge the expiry. The version keeps its dot and its own timestamp, so a write that replaces it does so with or
 //! without the touch: I8 (deletes are permanent). `src/docs/internals/deletes.md` lists the rules.
 //!
+//! A repeat that finds no value replicates a receipt before it says so, or another attempt could change a later value.
+//! It writes no tombstone, which would win over a concurrent put in a last-writer-wins table.
+//!
 //! # Limitations
 //!
 //! A touch changes only the versions that its coordinator has read, and those that have kept an earlier expiry. An
@@ -11,7 +14,7 @@
 
 use quorate_protocol::formats::GatedFix;
 use quorate_protocol::types::{Expiry, WallTime};
-use quorate_protocol::version::{CausalContext, Dot, Siblings, Version};
+use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, Version};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
 use super::operation::Operation;
@@ -29,9 +32,14 @@ pub(super) fn validate_touch(request: &PutRequest) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns the reply to a touch of an absent item.
+pub(super) fn no_value() -> Failure {
+    Failure::new(FailureCode::Conflict, "cannot change the expiry: the item has no value")
+}
+
 /// Sets the expiry of the live versions of `item`, and returns the dot of one of them.
 ///
-/// Fails with `Conflict` if there is none. After an error, `item` is unchanged.
+/// If there is none, a repeat returns [`Receipt::NO_VERSION`], and a first attempt fails without changing `item`.
 pub(super) fn apply_touch(
     cx: &mut ShardContext<'_>,
     operation: &Operation,
@@ -56,9 +64,11 @@ pub(super) fn apply_touch(
         true => item.touch(now, arrival.max(cut), expires_at),
         false => item.touch_by_count(now, expires_at),
     };
-    let Some(mut dot) = touched else {
-        return Err(Failure::new(FailureCode::Conflict, "cannot change the expiry: the item has no value"));
-    };
+    let mut needs_receipt = put.is_repeat && cx.env().view.formats.enables(GatedFix::LastTouch);
+    if cx.env().has_bug(InjectedBug::AbsentTouchWithoutReceipt) {
+        needs_receipt = false;
+    }
+    let mut dot = touched.or(needs_receipt.then_some(Receipt::NO_VERSION)).ok_or_else(no_value)?;
     if cx.env().has_bug(InjectedBug::TouchMintsDot) {
         for original in item.visible(now).live {
             let hlc = item.hlc().tick(cut);

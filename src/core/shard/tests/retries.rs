@@ -15,7 +15,7 @@ pub(super) fn clear_recent_writes(cluster: &mut TestCluster) {
 }
 
 /// Waits for the next forwarded put and takes it off the network.
-fn intercept_put(cluster: &mut TestCluster) -> Packet {
+pub(super) fn intercept_put(cluster: &mut TestCluster) -> Packet {
     for _ in 0..50 {
         if let Some(at) = cluster.network.iter().position(|packet| packet.frame.kind() == Some(Kind::Put)) {
             return cluster.network.remove(at).unwrap();

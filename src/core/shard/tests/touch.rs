@@ -6,6 +6,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::feed::states_of;
 use super::purge::is_stored;
+use super::retries::intercept_put;
 use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -134,6 +135,48 @@ fn late_attempt_does_not_undo_a_later_touch() {
     cluster.put(1, &PutRequest { expires_at: Expiry::EXPLICIT_NEVER, ..touch(&k, 3, MINUTE) }).unwrap_put();
     cluster.put(2, &touch(&k, 2, MINUTE)).unwrap_put();
     assert_eq!(read(&mut cluster, &k).versions[0].lifetime.expires_at, Expiry::NEVER);
+}
+
+#[test]
+fn i3_late_touch_spares_a_value_that_its_retry_has_not_found() {
+    for table in ["t", "latest"] {
+        for bug in [None, Some(InjectedBug::AbsentTouchWithoutReceipt)] {
+            let mut cluster = three_synced_nodes(Durability::Os);
+            cluster.inject_bug(bug);
+            let k = table_address(table, "k");
+            let retried = with_majority(touch(&k, 1, MINUTE));
+            isolate(&mut cluster, 2);
+            let absent = cluster.repeat(0, &retried).unwrap_failure();
+            assert_eq!((absent.code, absent.stored.is_empty()), (FailureCode::Conflict, bug.is_some()));
+            cluster.crash(0);
+            heal_network(&mut cluster);
+            cluster.put(2, &with_majority(put(&k, timed_id(&cluster, 2), "new", &Bytes::new()))).unwrap_put();
+            cluster.put(2, &retried);
+            cluster.restart(0);
+            assert_eq!(read(&mut cluster, &k).versions[0].lifetime.expires_at == Expiry::NEVER, bug.is_none());
+        }
+    }
+}
+
+#[test]
+fn receipt_of_a_touch_without_a_value_is_purged() {
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
+    cluster.repeat(0, &touch(&k, 1, MINUTE)).unwrap_failure();
+    assert!(is_stored(&cluster, 2, &k) && read(&mut cluster, &k).versions.is_empty());
+    cluster.purge();
+    assert_nothing_stored(&cluster);
+}
+
+/// The forwarding node has sent a repeat to a second owner, which is still on its way when the first owner replies.
+#[test]
+fn forwarded_touch_is_not_reported_as_absent_without_a_receipt() {
+    let KeyFixture { mut cluster, k, fallbacks, .. } = five_nodes();
+    let request = cluster.send_put(fallbacks[0], &with_majority(touch(&k, 1, MINUTE)));
+    let [first, _] = [intercept_put(&mut cluster), intercept_put(&mut cluster)];
+    cluster.deliver(first);
+    let absent = cluster.finish(request).unwrap_failure();
+    assert!(absent.code == FailureCode::Conflict && !absent.stored.is_empty(), "{absent:?}");
 }
 
 #[test]

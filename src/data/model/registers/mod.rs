@@ -334,7 +334,7 @@ pub(crate) async fn write_in_range<S: RegisterStore>(
         match store.send_update(request, Attempt::First).await? {
             UpdateReply::Decided(decision) => return Ok(decision),
             UpdateReply::Renumber(_) if renumber_until.is_some_and(|until| store.now() > until) => {
-                let message = "the item has had too many writes since the request was signed to rule out a duplicate; \
+                let message = "the request is too old, or the item has had too many writes, to rule out a duplicate; \
                                retry the request, and check the client's clock if this recurs";
                 return Err(WriteError::NotApplied(S::local_error(Failure::new(FailureCode::NotApplied, message))));
             }

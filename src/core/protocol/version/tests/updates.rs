@@ -148,6 +148,8 @@ fn golden_values_pin_the_formats_of_level_5() {
     let item = touched(&item, 6, 100);
     assert_eq!(Siblings::decode(&item.to_record()).as_ref(), Ok(&item));
 
+    assert_eq!(Receipt::NO_VERSION.to_bits(), u128::MAX);
+
     let address = Address::new("t".into(), "k".into(), Bytes::new()).unwrap();
     let token = CausalContext::of(&item).to_unsigned_token(&address);
     let put = PutRequest::new(address, WriteId::new(1), WriteMode::Patch, Consistency::strict(2), "v".into());
