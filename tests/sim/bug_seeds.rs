@@ -373,6 +373,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          the checkers let the attempts of a repeated touch take effect at any time",
     ),
     (
+        SimBug::Shard(InjectedBug::StampByOwnClock),
+        "`i3_delayed_attempt_of_a_fast_node_does_not_outrank_a_later_write`: \
+         the node with the fast clock must be cut off between the pre-read of an attempt and its replication",
+    ),
+    (
         SimBug::Shard(InjectedBug::ProbeTrustsDetector),
         "`i47_wrong_suspicions_of_healthy_owners_do_not_make_a_put_sloppy`: \
          two nodes must adopt the same wrong suspicions of two owners at once",

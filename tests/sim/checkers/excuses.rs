@@ -98,9 +98,8 @@ impl Excuse {
         // Only the version of an overwrite shows that its attempt was checked.
         let may_be_unchecked = (is_sloppy || write.kind == WriteKind::RecordUpdate)
             && (versions().next().is_none() || versions().any(|version| !version.replaceable));
-        let clocks = sim.clock_range();
         // Timestamps within one millisecond need not be in the order of real time.
-        let node_error = (clocks.latest.as_millis() - sim.wall_clock() + 1) * 1_000;
+        let node_error = (timestamp_error_ms(sim) + 1) * 1_000;
         let id_time = write.write_id.created_at().map(WallTime::as_millis);
         let id_time = id_time.map(|time| time.saturating_sub(WALL_START_MS.cast_unsigned()) * 1_000);
         // The time in an ID is capped by the arrival, which the slowest clock may have measured.
@@ -157,6 +156,15 @@ impl Excuse {
         };
         grants.into_iter().flatten().collect()
     }
+}
+
+/// Returns the most by which the clock of a node's timestamps is off. Two right clocks correct a single wrong one.
+fn timestamp_error_ms(sim: &SimCluster) -> u64 {
+    let nemesis = &sim.options.nemesis;
+    // With fewer than three members, a node may be alone in setting the cut.
+    let is_outvoted = nemesis.only_wrong_clock.is_some() && sim.options.nodes >= 3 && !sim.options.has_rebalancing();
+    let error = sim.clock_range().latest.as_millis() - sim.wall_clock();
+    if is_outvoted { error - nemesis.clock_skew_ms_max / 2 } else { error }
 }
 
 /// Returns whether a version's timestamp is no earlier than the millisecond of `time` on a clock that is `lag` behind.

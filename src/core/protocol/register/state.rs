@@ -13,12 +13,10 @@ use crate::wire::{GetReply, UpdateRequest};
 /// The times that a coordinator needs to evaluate a batch. They never decide the order of writes.
 #[derive(Debug, Clone, Copy)]
 pub struct RegisterClock {
-    /// The wall-clock time, which revisions follow.
+    /// The wall-clock time of most members, which revisions follow.
     pub now: WallTime,
     /// The times at which TTLs start and end.
     pub ttl: TtlClock,
-    /// The time by which `now` is ahead of most members' clocks.
-    pub lead: Duration,
     /// The cut of the purge epoch, which is a lower bound for new revisions.
     pub cut: Hlc,
     /// The time for which a receipt is kept, and by which a write ID may be ahead.
@@ -32,18 +30,16 @@ impl RegisterClock {
     #[must_use]
     pub const fn at(now: WallTime, receipt_window: Duration) -> Self {
         let ttl = TtlClock::at(now);
-        Self { now, ttl, lead: Duration::ZERO, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER }
+        Self { now, ttl, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER }
     }
 
     fn timestamp(&self) -> Hlc {
         Hlc::at(self.now).max(self.cut)
     }
 
-    /// Returns the time with which sequence numbers are compared. By a clock that is ahead, the item would evict
-    /// receipts from the future, and then reject the clients whose clocks are right.
+    /// Returns the time with which sequence numbers are compared.
     fn receipt_time(&self) -> WallTime {
-        let lead = u64::try_from(self.lead.as_millis()).unwrap_or(u64::MAX);
-        WallTime::from_millis(self.now.as_millis().saturating_sub(lead)).max(self.cut.wall_time())
+        self.now.max(self.cut.wall_time())
     }
 
     /// Returns the write time of a value whose revision is too far in the future to serve as one. An import or a

@@ -43,6 +43,8 @@ pub enum InjectedBug {
     ApplyForgottenUuid,
     /// Violates I3 (retries are idempotent): the repeat of a touch that finds no value leaves no receipt.
     AbsentTouchWithoutReceipt,
+    /// Violates I3 (retries are idempotent): timestamps follow the node's own clock, although most members disagree.
+    StampByOwnClock,
     /// An overwrite is not stamped above a version that its pre-read found, if another write has replaced that since.
     StampBelowPreRead,
     /// A restoring put is stamped like an ordinary one, and outranks a write that its coordinator has missed.

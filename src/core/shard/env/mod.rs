@@ -288,11 +288,13 @@ impl ShardEnv {
             .then_some(error)
     }
 
-    /// Returns the current wall-clock time. If this node's clock is known to be wrong, the time is corrected to agree
-    /// with most cluster members.
+    /// Returns the current wall-clock time, corrected to agree with most cluster members. Timestamps follow it, so that
+    /// one wrong clock cannot let a late attempt outrank a later write.
     pub(crate) fn corrected_wall_time(&self, now: Now) -> WallTime {
-        let is_skewed = self.clock_skew_ms(now).is_some();
-        let error = if is_skewed { self.clock_bounds.error(now.instant, now.wall_time) } else { 0 };
+        if self.has_bug(InjectedBug::StampByOwnClock) {
+            return now.wall_time;
+        }
+        let error = self.clock_bounds.error(now.instant, now.wall_time);
         WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(error))
     }
 
@@ -316,9 +318,12 @@ impl ShardEnv {
         self.clock_bounds == ClockBounds::NONE && self.view.others().any(|peer| self.peers.is_up(peer))
     }
 
-    /// Returns the time by which `now` is ahead of most members' clocks, however small.
-    pub(crate) fn clock_lead(&self, now: Now) -> Duration {
-        Duration::from_millis(u64::try_from(self.clock_bounds.error(now.instant, now.wall_time)).unwrap_or(0))
+    /// Returns whether further samples are due that may show this node's clock to be far off. It has none yet, or only
+    /// one that disagrees.
+    pub(crate) fn is_clock_undecided(&self, now: Now) -> bool {
+        let is_disputed = self.clock_skew_ms(now).is_some() && self.clock_bounds.error(now.instant, now.wall_time) == 0;
+        self.awaits_clock_sample()
+            || is_disputed && self.view.others().filter(|peer| self.peers.is_up(*peer)).count() > 1
     }
 
     /// Returns whether this node's wall clock is known to agree with other members' clocks, within the tolerated skew.

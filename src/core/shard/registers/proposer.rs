@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use quorate_protocol::register::{Ballot, CALLERS_MAX, CallerReceipts, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::{ItemKey, decode_verified};
-use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableClass, backoff};
+use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableClass, TableOwner, backoff};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -32,7 +32,7 @@ use super::ballot_reuse::{allows_successor, next_kind};
 use super::request::{RegisterRequest, RoundSummary};
 use super::vote_collector::VoteCollector;
 use crate::anti_entropy::ExchangePair;
-use crate::env::{Correlation, InjectedBug, Now, Ticket, Verb, remaining_ms};
+use crate::env::{Correlation, InjectedBug, Ticket, Verb, remaining_ms};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoreCause, StoredItem, latch_full_error};
 use crate::quorum::{QuorumStatus, SlotSet};
 use crate::requests::clock_skew_error;
@@ -441,6 +441,15 @@ impl Proposer {
     /// Applies expiry and the batch to `base`, and returns the resulting state.
     fn evaluate(&mut self, cx: &ShardContext<'_>, base: &Siblings) -> Result<RegisterState, Failure> {
         let env = cx.env();
+        // Lifecycle rules and the GC of uploads delete by the time in a revision.
+        if env.is_clock_undecided(cx.now())
+            && TableOwner::of(self.address.table().as_bytes()) == TableOwner::ObjectStore
+            && self.batch.iter().any(|request| matches!(request.verb(), Verb::Put))
+        {
+            return Err(cannot_coordinate(
+                "its clock has not been compared with those of the other members yet; retry",
+            ));
+        }
         let clock = self.clock(cx);
         let mut state = RegisterState::of(base, env.purge.horizon);
         inject_state_bug(cx, base, &clock, &mut state);
@@ -465,8 +474,7 @@ impl Proposer {
         let ttl = env.ttl_clock(cx.now());
         let default_expiry = env.view.default_expiry(self.address.table(), ttl.start);
         let receipt_window = TableClass::of(self.address.table().as_bytes()).receipt_window(env.config.receipt_window);
-        let lead = env.clock_lead(Now { wall_time: now, ..cx.now() });
-        RegisterClock { now, ttl, lead, cut: env.purge.cut, receipt_window, default_expiry }
+        RegisterClock { now, ttl, cut: env.purge.cut, receipt_window, default_expiry }
     }
 
     fn header(&self, cx: &ShardContext<'_>, kind: Kind) -> Header {

@@ -7,9 +7,9 @@
 //!
 //! A wrong clock on one node causes two problems:
 //!
-//! - **The node would issue wrong timestamps.** A node whose clock differs from those of most members by more than
-//!   `HLC_AHEAD_MAX` does not coordinate LWW writes, nor requests that involve an expiry time. It forwards them to
-//!   another owner ([`clock_skew_error`]).
+//! - **The node would issue wrong timestamps.** It therefore corrects its clock by those of most members. If it differs
+//!   by more than `HLC_AHEAD_MAX`, the node does not coordinate LWW writes, nor requests that involve an expiry time.
+//!   It forwards them to another owner ([`clock_skew_error`]).
 //! - **An item may already have a timestamp far in the future.** The next write takes the timestamp just above it,
 //!   whichever node coordinates ([`next_timestamp`]). This order is correct, because the coordinator has seen the
 //!   earlier write. Rejecting the write instead would make the item impossible to update or delete until that date. The

@@ -257,7 +257,7 @@ fn add_version(
 
 /// Returns the expiry that is stored for a request. A TTL counts from the request's `arrival`.
 pub(super) fn resolve_expiry(cx: &ShardContext<'_>, request: &PutRequest, arrival: WallTime) -> Expiry {
-    // `arrival` is by the clock of timestamps, which can be minutes off.
+    // `arrival` is by the clock of timestamps, which is the node's own if only two clocks are known.
     let age = cx.env().corrected_wall_time(cx.now()).as_millis().saturating_sub(arrival.as_millis());
     let start = WallTime::from_millis(cx.env().ttl_clock(cx.now()).start.as_millis().saturating_sub(age));
     // In a request, `NEVER` means "not specified" and selects the table's default TTL. `EXPLICIT_NEVER` overrides it.

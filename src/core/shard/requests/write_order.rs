@@ -38,7 +38,7 @@
 //!
 //! A restoring put outranks a write from before the cut that is still in a hint or on fewer than W owners.
 //!
-//! The client's clock orders an unchecked attempt, and the coordinator's clock a checked one. In a last-writer-wins
+//! The client's clock orders an unchecked attempt, and the clock of most members a checked one. In a last-writer-wins
 //! table or a record, a late attempt can win by as much as that clock is ahead.
 
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;

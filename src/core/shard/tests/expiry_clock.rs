@@ -1,5 +1,7 @@
 //! Tests of the clocks that expiry relies on, and of the rate at which expired values are dropped.
 
+use quorate_protocol::types::OBJECTS_TABLE;
+
 use super::*;
 
 const TTL: Duration = Duration::from_secs(60);
@@ -76,6 +78,22 @@ fn i50_node_without_a_clock_sample_leaves_ttls_to_other_owners() {
             cluster.set_peer_clocks(0, &[]);
             assert_eq!(write_with_ttl(&mut cluster, &table_address(table, "k")) >= right, bug.is_none(), "{table}");
         }
+    }
+}
+
+/// Lifecycle rules count the age of an object from its revision.
+#[test]
+fn node_that_cannot_check_its_clock_yet_leaves_objects_to_other_owners() {
+    for leads in [&[][..], &[HOUR_MS]] {
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let k = table_address(OBJECTS_TABLE, "k");
+        let present = cluster.now.wall_time;
+        shift_clocks(&mut cluster, -60);
+        cluster.set_peer_clocks(0, leads);
+        let update = UpdateRequest::new(k.clone(), WriteId::generate(present, 1), Condition::None, Change::put("v"));
+        let id = cluster.send_request(0, Kind::Update, update.to_body().into());
+        cluster.finish(id);
+        assert!(cluster.stored_item(1, &k).hlc().wall_time() >= present, "{leads:?}");
     }
 }
 

@@ -205,7 +205,7 @@ fn lww_write_after_read_wins_despite_clock_skew() {
     let k = table_address("latest", "k");
     cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put();
     let seen = cluster.get(1, &k, 2).unwrap_get().token;
-    shift_clocks(&mut cluster, -4);
+    shift_sampled_clocks(&mut cluster, -4);
     cluster.put(1, &put_request(&k, 2, "new", &seen)).unwrap_put();
     assert_all_read(&mut cluster, &k, 3, &["new"]);
 }

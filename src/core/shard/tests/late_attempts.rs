@@ -354,3 +354,26 @@ fn uuid_from_before_the_horizon_is_accepted_or_can_be_replaced_at_any_node() {
         assert_eq!(cluster.put(at, &slow).unwrap_failure().code, FailureCode::NotApplied);
     }
 }
+
+/// The clock of n3 is two minutes ahead, and its link fails between its pre-read and the replication of the attempt.
+#[test]
+fn i3_delayed_attempt_of_a_fast_node_does_not_outrank_a_later_write() {
+    for bug in [None, Some(InjectedBug::StampByOwnClock)] {
+        let mut cluster = three_synced_nodes(Durability::Os);
+        let k = table_address("latest", "k");
+        cluster.inject_bug(bug);
+        let retried = generated_overwrite(&cluster, &k, "retried");
+        shift_clocks(&mut cluster, 2);
+        cluster.set_peer_clocks(2, &[-120_000; 2]);
+        cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
+        cluster.send_put(2, &retried);
+        cluster.deliver_all();
+        shift_clocks(&mut cluster, -2);
+        isolate(&mut cluster, 2);
+        cluster.repeat(0, &retried).unwrap_put();
+        let later = lone_overwrite(&mut cluster, &k, "later");
+        cluster.put(0, &later).unwrap_put();
+        converge(&mut cluster);
+        assert_values(&mut cluster, &k, &[if bug.is_some() { "retried" } else { "later" }]);
+    }
+}

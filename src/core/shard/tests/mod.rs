@@ -202,6 +202,16 @@ fn shift_clocks(cluster: &mut TestCluster, minutes: i64) {
     cluster.now.wall_time = WallTime::from_millis(u64::try_from(millis).unwrap());
 }
 
+/// Like [`shift_clocks`], but the nodes then sample each other, so that they do not correct the jump.
+fn shift_sampled_clocks(cluster: &mut TestCluster, minutes: i64) {
+    shift_clocks(cluster, minutes);
+    for at in 0..cluster.nodes.len() {
+        if cluster.nodes[at].shard.is_some() {
+            cluster.sample_clocks(at);
+        }
+    }
+}
+
 /// Drops all frames from and to a node, but not its purge gossip.
 fn isolate(cluster: &mut TestCluster, node: usize) {
     cluster.drop_filter = Box::new(move |packet| packet.to == node || packet.from == node);

@@ -136,7 +136,7 @@ fn lww_write_deleted_under_siblings_policy_does_not_beat_later_write() {
     delete(&mut cluster, 0, &k, 2);
     run_handoff(&mut cluster);
     set_policy(&mut cluster, ConflictPolicy::LastWriterWins);
-    shift_clocks(&mut cluster, -4);
+    shift_sampled_clocks(&mut cluster, -4);
     cluster.put(1, &put_request(&k, 3, "new", &Bytes::new())).unwrap_put();
     cluster.drop_filter = Box::new(|_| false);
     finish_rebalance(&mut cluster);

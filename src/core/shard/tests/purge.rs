@@ -98,7 +98,7 @@ fn floor_keeps_a_tombstone_from_a_slow_clock_above_the_horizon() {
         let (mut cluster, k, _) = with_value();
         cluster.purge();
         cluster.inject_bug(bug);
-        shift_clocks(&mut cluster, -4);
+        shift_sampled_clocks(&mut cluster, -4);
         drop_merges_to(&mut cluster, 2);
         delete(&mut cluster, 0, &k, 2);
         assert_eq!(is_resurrected(&mut cluster, &k), bug.is_some());
@@ -273,7 +273,7 @@ fn leftover_tombstone_does_not_delete_a_value_written_after_the_purge() {
         cluster.purge();
         cluster.nodes[2].disk.failing_keys.clear();
         assert!(!is_stored(&cluster, 0, &k) && is_stored(&cluster, 2, &k));
-        shift_clocks(&mut cluster, -4);
+        shift_sampled_clocks(&mut cluster, -4);
         cluster.put(0, &put_request(&k, 3, "new", &token)).unwrap_put();
         assert_eq!(counters(&cluster, 0).fetches, 0);
         cluster.deliver(late);
@@ -335,9 +335,9 @@ fn write_over_an_older_copy_of_a_lost_record_does_not_cover_the_lost_value() {
 #[test]
 fn write_time_that_the_cut_put_into_the_future_can_be_imported() {
     let (mut cluster, k, _) = with_value();
-    shift_clocks(&mut cluster, 4);
+    shift_sampled_clocks(&mut cluster, 4);
     cluster.purge();
-    shift_clocks(&mut cluster, -4);
+    shift_sampled_clocks(&mut cluster, -4);
     put(&mut cluster, 0, &k, 2, "new");
     let preserved_time = Some(cluster.stored_item(0, &k).hlc());
     cluster.put(0, &PutRequest { preserved_time, ..put_request(&k, 3, "imported", &Bytes::new()) }).unwrap_put();
