@@ -378,6 +378,11 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          the node with the fast clock must be cut off between the pre-read of an attempt and its replication",
     ),
     (
+        SimBug::Join(JoinBug::TouchRevivesExpired),
+        "`i48_touch_does_not_revive_an_updated_sibling_that_has_expired`: \
+         the checkers let a failed touch extend a record after its expiry",
+    ),
+    (
         SimBug::Shard(InjectedBug::ProbeTrustsDetector),
         "`i47_wrong_suspicions_of_healthy_owners_do_not_make_a_put_sloppy`: \
          two nodes must adopt the same wrong suspicions of two owners at once",

@@ -59,7 +59,7 @@ pub(crate) fn check_commit(
     let cuts = if is_fenced { Hlc::ZERO } else { sim.purge.horizon }..=sim.purge.cut;
     for version in after.versions().iter().filter(|version| version.lifetime.is_touched()) {
         let previous = before.as_ref().and_then(|before| before.version(version.dot));
-        item.record_touch(version, previous, &cuts).map_err(|reason| {
+        item.record_touch(version, &after, previous, &cuts).map_err(|reason| {
             let Version { dot, lifetime: Lifetime { expires_at, .. }, .. } = version;
             let message = format!("n{} gave {dot} of {:?} {expires_at:?}, but {reason}", node_idx + 1, item.address);
             Violation::new(Checker::Deletes, message)

@@ -189,15 +189,20 @@ impl ItemHistory {
     }
 
     /// Checks and records the expiry of a known version that has been touched. `cuts` contains the cut of the node that
-    /// stores it, and `before` is that node's previous copy of the version.
+    /// stores it in `state`, and `before` is that node's previous copy of the version.
     pub(crate) fn record_touch(
         &mut self,
         version: &Version,
+        state: &Siblings,
         before: Option<&Version>,
         cuts: &RangeInclusive<Hlc>,
     ) -> Result<(), &'static str> {
         let observed = &mut self.versions[self.index_by_dot[&version.dot]];
-        if !observed.touches.insert((version.lifetime.touched_at, version.lifetime.expires_at)) {
+        // A touch that finds a kept expiry passed leaves it as it is, and ranks it above itself.
+        let is_confirmed = observed.keeps_expiry
+            && state.last_touch().is_some_and(|last| version.lifetime.touched_at > last.stamp)
+            && observed.expiries().any(|(_, expiry)| expiry == version.lifetime.expires_at);
+        if !observed.touches.insert((version.lifetime.touched_at, version.lifetime.expires_at)) || is_confirmed {
             return Ok(());
         }
         observed.end = observed.end.min(end_of(version));

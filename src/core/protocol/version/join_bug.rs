@@ -26,6 +26,8 @@ pub enum JoinBug {
     LastTouchUndoesPut,
     /// Violates I48 (updates keep touches): a value is dropped at its kept expiry, which a touch may have extended.
     ExpireKeptValue,
+    /// The last touch extends a value with a kept expiry, although that touch has found it expired.
+    TouchRevivesExpired,
     /// Violates I49 (updates keep deletes): a read reports a delete only if the item also has a value.
     HideLoneDelete,
     /// Violates I49 (updates keep deletes): a tombstone is purged although a sibling has the deleted attributes.

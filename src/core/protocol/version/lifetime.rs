@@ -6,6 +6,11 @@
 //! An update copies the expiry that it has read to a new dot, which a concurrent touch does not know. So the item
 //! keeps its [`LastTouch`], and applies it to every value that has kept an older expiry: I48 (updates keep touches).
 //! Such a value is not turned into a tombstone while a touch can still be on its way to it.
+//!
+//! # Limitations
+//!
+//! A touch spares an expired value with a kept expiry only if it has read that value. The join cannot decide this by
+//! the time of the last touch: an earlier touch may have extended the value, so the result would depend on the order.
 
 #[cfg(feature = "fault-injection")]
 use super::join_bug::{JoinBug, has_bug};
@@ -17,7 +22,8 @@ use crate::types::{Expiry, Hlc, WallTime};
 pub struct Lifetime {
     /// The time from which the value is hidden from reads and may be turned into a tombstone.
     pub expires_at: Expiry,
-    /// The timestamp of the touch that set `expires_at`, or zero. Always zero in the reply to a client's read.
+    /// The timestamp of the touch that set `expires_at` or found it passed, or zero. Always zero in the reply to a
+    /// client's read.
     ///
     /// Below format level 5, a touch adds one to it instead. Such counts are below all timestamps.
     pub touched_at: Hlc,
@@ -134,9 +140,25 @@ impl Siblings {
     /// The touch is stamped at `arrival`, or above the puts and touches that the item knows if that is later.
     pub fn touch(&mut self, now: WallTime, arrival: WallTime, expires_at: Expiry) -> Option<Dot> {
         let stamp = self.lifetime_start()?.max(self.last_touch().map_or(Hlc::ZERO, |last| last.stamp)).tick(arrival);
+        if !self.versions.iter().any(|version| version.is_live(now)) {
+            return None;
+        }
+        self.confirm_expired(now, stamp);
         let dot = self.set_expiry(now, expires_at, |_| stamp)?;
         self.add_touch(Some(LastTouch { stamp, expires_at }));
         Some(dot)
+    }
+
+    /// Gives the expired values that have kept their expiry a rank above the touch `stamp`, which would revive them.
+    fn confirm_expired(&mut self, now: WallTime, stamp: Hlc) {
+        #[cfg(feature = "fault-injection")]
+        if has_bug(JoinBug::TouchRevivesExpired) {
+            return;
+        }
+        let is_expired = |version: &&mut Version| version.lifetime.kept_since.is_some() && !version.is_live(now);
+        for version in self.versions.iter_mut().filter(is_expired) {
+            version.lifetime.touched_at = stamp.tick(WallTime::default());
+        }
     }
 
     /// Like [`Self::touch`], in the format of level 4: counts the touches of each version, and leaves no last touch.

@@ -154,7 +154,7 @@ fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> ModelState {
             Step::Touch { replica, expiry, arrival } => {
                 let expiry = Expiry::from_millis(expiry).unwrap();
                 match arrival.map(WallTime::from_millis) {
-                    Some(arrival) => items[replica].touch(WallTime::default(), arrival, expiry),
+                    Some(arrival) => items[replica].touch(arrival, arrival, expiry),
                     None => items[replica].touch_by_count(WallTime::default(), expiry),
                 };
             }

@@ -83,6 +83,24 @@ fn i48_update_keeps_the_expiry_of_a_longer_sibling_that_the_touch_missed() {
 }
 
 #[test]
+fn i48_touch_does_not_revive_an_updated_sibling_that_has_expired() {
+    let expired = updated(&put(&Siblings::default(), 1, 100), 2);
+    let live_after_touches = || {
+        let mut item = joined(&expired, &put(&Siblings::default(), 3, 500), KeepSiblings);
+        item.touch(at(200), at(200), expiry(600)).unwrap();
+        item.touch(at(200), at(200), expiry(700)).unwrap();
+        joined(&expired, &item, KeepSiblings).visible(at(200)).live.len()
+    };
+    assert_eq!(live_after_touches(), 1);
+    #[cfg(feature = "fault-injection")]
+    {
+        JoinBug::inject(Some(JoinBug::TouchRevivesExpired));
+        assert_eq!(live_after_touches(), 2);
+        JoinBug::inject(None);
+    }
+}
+
+#[test]
 fn value_spares_only_one_of_its_sibling_deletes_from_purging() {
     let mut item = put(&Siblings::default(), 1, 0);
     for millis in [2, 4, 6] {
