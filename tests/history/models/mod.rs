@@ -133,6 +133,8 @@ pub struct ModelHistory {
     pub calls: Vec<Call>,
     /// The time by which every acknowledged sloppy write has reached its owners, if there is one.
     pub converged_at: Option<u64>,
+    /// Whether a record that is deleted during an update may survive as the update wrote it, as below format level 5.
+    pub updates_undo_deletes: bool,
 }
 
 impl ModelHistory {
@@ -171,7 +173,7 @@ impl ModelHistory {
         };
         let mut written_at = write.deadline();
         // A delete need not see the duplicate of a repeated write, which a concurrent update can have copied.
-        for patch in self.patches().filter(|_| write.exceptions.is_repeated) {
+        for patch in self.patches().filter(|_| write.exceptions.is_repeated || self.updates_undo_deletes) {
             if !patch.writes(field)
                 && !read.precedes(patch)
                 && self.deletes().any(|delete| !delete.is_seen_by(patch) && !patch.precedes(delete))

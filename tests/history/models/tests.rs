@@ -7,7 +7,7 @@ fn sequence(actions: &[Action]) -> ModelHistory {
     let calls = actions.iter().cloned().zip((10..).step_by(10));
     let calls =
         calls.map(|(action, began)| Call { ended: Some(began + 5), ..Call::new(action, Quorum::Strict, began) });
-    ModelHistory { calls: calls.collect(), converged_at: None }
+    ModelHistory { calls: calls.collect(), ..ModelHistory::default() }
 }
 
 fn set(field: usize, value: usize) -> Action {
@@ -32,6 +32,7 @@ fn concurrent_update_brings_back_only_the_duplicate_of_a_deleted_write() {
     assert!(history.check_fields().is_err());
     history.calls[2].began = history.calls[1].began;
     assert!(history.check_fields().is_err());
+    ModelHistory { updates_undo_deletes: true, ..history.clone() }.check_fields().unwrap();
     history.calls[0].exceptions.insert(Exception::Repeated);
     history.check_fields().unwrap();
 }

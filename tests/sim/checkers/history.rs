@@ -211,12 +211,15 @@ impl ItemHistory {
         let predecessors = before.map_or(Hlc::ZERO, |before| before.lifetime.touched_at)..version.lifetime.touched_at;
         let was_live =
             |(touched_at, old): (Hlc, Expiry)| predecessors.contains(&touched_at) && stamp(old) >= *cuts.start();
+        // The last touch applies unread until the node has purged `kept_since`, which follows the horizon.
+        let may_be_unread = observed.keeps_expiry
+            && (observed.hlc >= *cuts.start() || before.is_some_and(|before| before.lifetime.kept_since.is_some()));
         let may_be_raised = new <= *cuts.end() && self.requested_expiries.iter().any(|expiry| stamp(*expiry) < new);
         if !may_be_raised && !self.requested_expiries.contains(&version.lifetime.expires_at) {
             Err("no client has asked for that expiry")
         } else if new < *cuts.start() {
             Err("that is below the purge horizon")
-        } else if observed.keeps_expiry || observed.expiries().any(was_live) {
+        } else if may_be_unread || observed.expiries().any(was_live) {
             Ok(())
         } else {
             Err("no copy that the touch can have read was live at the purge horizon")

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use quorate_history::models::{Action, Call, ModelHistory};
+use quorate_history::{Exception, Quorum};
 use quorate_protocol::types::{Address, WriteId};
 
 use super::black_box::is_within_tolerance;
@@ -52,14 +53,21 @@ impl ModelKey {
         sim.stats.model_histories += 1;
         sim.stats.model_histories_cut_short += u64::from(!is_within_tolerance(sim));
         sim.stats.model_calls[self.model as usize] += history.calls.iter().filter_map(|call| call.ended).count() as u64;
+        history.updates_undo_deletes = sim.options.has_upgrade();
         self.ignore_idle_touches(sim, &mut history);
-        if self.is_short_lived.get() {
-            self.ignore_reads_after_expiry(sim, &mut history);
+        if self.is_short_lived.get()
+            && let Some(mut late) = self.split_at_expiry(sim, &mut history)
+        {
+            self.check_with_excuses(sim, &mut late);
         }
-        let Err(mut message) = self.verdict(&history) else { return };
+        self.check_with_excuses(sim, &mut history);
+    }
+
+    fn check_with_excuses(&self, sim: &mut SimCluster, history: &mut ModelHistory) {
+        let Err(mut message) = self.verdict(history) else { return };
         for &excuse in Excuse::allowed(sim) {
-            self.grant(sim, excuse, &mut history);
-            let Err(unexcused) = self.verdict(&history) else {
+            self.grant(sim, excuse, history);
+            let Err(unexcused) = self.verdict(history) else {
                 sim.stats.excuses[excuse as usize] += 1;
                 return;
             };
@@ -93,7 +101,10 @@ impl ModelKey {
     }
 
     /// Removes the reads that may have found the record expired, unless a touch has extended it in time.
-    fn ignore_reads_after_expiry(&self, sim: &SimCluster, history: &mut ModelHistory) {
+    ///
+    /// Returns a history that has those reads. In it, the expiry is a delete that may or may not take effect, and the
+    /// updates that can have kept that expiry promise nothing.
+    fn split_at_expiry(&self, sim: &SimCluster, history: &mut ModelHistory) -> Option<ModelHistory> {
         let put = history.calls[0].clone();
         let ahead_ms = sim.clock_range().latest.as_millis() - sim.wall_clock();
         let expiry_ms = put.expiry.expect("a short-lived record starts with a TTL") - WALL_START_MS.cast_unsigned();
@@ -104,13 +115,21 @@ impl ModelKey {
         });
         let extends = |call: &Call| call.action == Action::Touch && put.precedes(call) && ends_in_time(call);
         if has_one_dot && history.calls.iter().any(extends) {
-            return;
+            return None;
         }
+        let mut late = history.clone();
+        let may_keep_expiry =
+            |call: &&mut Call| matches!(call.action, Action::Patch(_)) && call.began / 1_000 <= expiry_ms + ahead_ms;
+        for call in late.calls.iter_mut().filter(may_keep_expiry) {
+            call.exceptions.insert(Exception::Unacknowledged);
+        }
+        late.calls.push(Call::new(Action::Delete, Quorum::Strict, expiry_ms.saturating_sub(ahead_ms) * 1_000));
         for (index, call) in history.calls.iter_mut().enumerate() {
             if matches!(call.action, Action::ReadFields(_)) && !ends_in_time(call) {
                 call.action = Action::Refused(index);
             }
         }
+        Some(late)
     }
 
     fn verdict(&self, history: &ModelHistory) -> Result<(), String> {

@@ -118,8 +118,8 @@ impl Application {
         Ok(())
     }
 
-    /// Returns whether the run has format level 5 throughout. Below it, an update can undo a touch or a delete, and
-    /// reuse a write ID.
+    /// Returns whether the run has format level 5 throughout. Below it, an update can undo a touch, and reuse a write
+    /// ID.
     fn has_fixes(&self) -> bool {
         !self.options.has_upgrade()
     }
@@ -199,15 +199,11 @@ impl Application {
         }
         if self.write_with_retries(action).await? && self.rng.chance(FOLLOW_UP_CHANCE) {
             self.key.is_retired.set(self.key.is_retired.get() || self.rng.chance(500_000));
-            let is_delete = self.key.model != Model::Set && self.may_delete() && self.rng.chance(400_000);
+            let is_delete = self.key.model != Model::Set && self.rng.chance(400_000);
             let action = if is_delete { Action::Delete } else { self.choose_write(field, 500_000) };
             self.write_with_retries(action).await?;
         }
         Ok(())
-    }
-
-    fn may_delete(&self) -> bool {
-        self.key.model != Model::Record || self.has_fixes()
     }
 
     /// Makes one call, and returns whether it was acknowledged on a retry.
@@ -320,7 +316,7 @@ impl Application {
             Model::Object if value.is_none() => Action::Delete,
             Model::Object if self.rng.chance(200_000) => Action::Create(unique),
             Model::Object => Action::Write([(0, value)].into()),
-            _ if value.is_none() && self.may_delete() && self.rng.chance(300_000) => Action::Delete,
+            _ if value.is_none() && self.rng.chance(300_000) => Action::Delete,
             Model::Record if value.is_none() && self.rng.chance(300_000) => replacement(field, unique),
             Model::Record if self.rng.chance(200_000) => {
                 Action::Patch([(field, value), ((field + 1) % FIELDS, Some(unique))].into())
