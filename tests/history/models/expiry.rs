@@ -14,10 +14,12 @@ impl ModelHistory {
             let earlier = || self.calls.iter().filter(|call| !read.precedes(call));
             let puts: Vec<_> = earlier().filter(|call| self.may_be_put(call, read)).collect();
             let touches: Vec<_> = earlier().filter(|call| call.action == Action::Touch).collect();
-            let follows_puts = |touch: &Call| puts.iter().all(|put| is_final_before(put, touch));
+            let overlaps_no_put =
+                |touch: &Call| puts.iter().all(|put| is_final_before(put, touch) || is_final_before(touch, put));
             // A touch that overlaps a put can outrank a later touch without changing the value of that put.
             let is_final_touch = |touch: &&&Call| {
-                follows_puts(touch) && touches.iter().all(|other| is_final_before(other, touch) || follows_puts(other))
+                overlaps_no_put(touch)
+                    && touches.iter().all(|other| is_final_before(other, touch) || overlaps_no_put(other))
             };
             let is_final_replacement = |put: &&&Call| {
                 let is_ordered =
