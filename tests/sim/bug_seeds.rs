@@ -363,6 +363,26 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          the later write nearly always brings the receipt along",
     ),
     (
+        SimBug::Shard(InjectedBug::ApplyForgottenUuid),
+        "`i3_uuid_whose_receipt_is_gone_does_not_undo_a_delete`: \
+         simulated clients send no UUIDs, and stop retrying before a purge",
+    ),
+    (
+        SimBug::Shard(InjectedBug::AbsentTouchWithoutReceipt),
+        "`i3_late_touch_spares_a_value_that_its_retry_has_not_found`: \
+         the checkers let the attempts of a repeated touch take effect at any time",
+    ),
+    (
+        SimBug::Shard(InjectedBug::StampByOwnClock),
+        "`i3_delayed_attempt_of_a_fast_node_does_not_outrank_a_later_write`: \
+         the node with the fast clock must be cut off between the pre-read of an attempt and its replication",
+    ),
+    (
+        SimBug::Join(JoinBug::TouchRevivesExpired),
+        "`i48_touch_does_not_revive_an_updated_sibling_that_has_expired`: \
+         the checkers let a failed touch extend a record after its expiry",
+    ),
+    (
         SimBug::Shard(InjectedBug::ProbeTrustsDetector),
         "`i47_wrong_suspicions_of_healthy_owners_do_not_make_a_put_sloppy`: \
          two nodes must adopt the same wrong suspicions of two owners at once",

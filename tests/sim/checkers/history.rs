@@ -189,15 +189,20 @@ impl ItemHistory {
     }
 
     /// Checks and records the expiry of a known version that has been touched. `cuts` contains the cut of the node that
-    /// stores it, and `before` is that node's previous copy of the version.
+    /// stores it in `state`, and `before` is that node's previous copy of the version.
     pub(crate) fn record_touch(
         &mut self,
         version: &Version,
+        state: &Siblings,
         before: Option<&Version>,
         cuts: &RangeInclusive<Hlc>,
     ) -> Result<(), &'static str> {
         let observed = &mut self.versions[self.index_by_dot[&version.dot]];
-        if !observed.touches.insert((version.lifetime.touched_at, version.lifetime.expires_at)) {
+        // A touch that finds a kept expiry passed leaves it as it is, and ranks it above itself.
+        let is_confirmed = observed.keeps_expiry
+            && state.last_touch().is_some_and(|last| version.lifetime.touched_at > last.stamp)
+            && observed.expiries().any(|(_, expiry)| expiry == version.lifetime.expires_at);
+        if !observed.touches.insert((version.lifetime.touched_at, version.lifetime.expires_at)) || is_confirmed {
             return Ok(());
         }
         observed.end = observed.end.min(end_of(version));
@@ -206,12 +211,15 @@ impl ItemHistory {
         let predecessors = before.map_or(Hlc::ZERO, |before| before.lifetime.touched_at)..version.lifetime.touched_at;
         let was_live =
             |(touched_at, old): (Hlc, Expiry)| predecessors.contains(&touched_at) && stamp(old) >= *cuts.start();
+        // The last touch applies unread until the node has purged `kept_since`, which follows the horizon.
+        let may_be_unread = observed.keeps_expiry
+            && (observed.hlc >= *cuts.start() || before.is_some_and(|before| before.lifetime.kept_since.is_some()));
         let may_be_raised = new <= *cuts.end() && self.requested_expiries.iter().any(|expiry| stamp(*expiry) < new);
         if !may_be_raised && !self.requested_expiries.contains(&version.lifetime.expires_at) {
             Err("no client has asked for that expiry")
         } else if new < *cuts.start() {
             Err("that is below the purge horizon")
-        } else if observed.keeps_expiry || observed.expiries().any(was_live) {
+        } else if may_be_unread || observed.expiries().any(was_live) {
             Ok(())
         } else {
             Err("no copy that the touch can have read was live at the purge horizon")

@@ -7,7 +7,7 @@ use super::purge::is_resurrected;
 use super::*;
 
 /// Empties all recent-writes logs, as a burst of writes to other items would.
-fn clear_recent_writes(cluster: &mut TestCluster) {
+pub(super) fn clear_recent_writes(cluster: &mut TestCluster) {
     for at in 0..cluster.nodes.len() {
         cluster.nodes[at].disk.items.retain(|(_, key), _| key[0] != KeyKind::LogEntry as u8);
         cluster.restart(at);
@@ -15,7 +15,7 @@ fn clear_recent_writes(cluster: &mut TestCluster) {
 }
 
 /// Waits for the next forwarded put and takes it off the network.
-fn intercept_put(cluster: &mut TestCluster) -> Packet {
+pub(super) fn intercept_put(cluster: &mut TestCluster) -> Packet {
     for _ in 0..50 {
         if let Some(at) = cluster.network.iter().position(|packet| packet.frame.kind() == Some(Kind::Put)) {
             return cluster.network.remove(at).unwrap();

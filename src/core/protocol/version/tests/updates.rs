@@ -83,6 +83,24 @@ fn i48_update_keeps_the_expiry_of_a_longer_sibling_that_the_touch_missed() {
 }
 
 #[test]
+fn i48_touch_does_not_revive_an_updated_sibling_that_has_expired() {
+    let expired = updated(&put(&Siblings::default(), 1, 100), 2);
+    let live_after_touches = || {
+        let mut item = joined(&expired, &put(&Siblings::default(), 3, 500), KeepSiblings);
+        item.touch(at(200), at(200), expiry(600)).unwrap();
+        item.touch(at(200), at(200), expiry(700)).unwrap();
+        joined(&expired, &item, KeepSiblings).visible(at(200)).live.len()
+    };
+    assert_eq!(live_after_touches(), 1);
+    #[cfg(feature = "fault-injection")]
+    {
+        JoinBug::inject(Some(JoinBug::TouchRevivesExpired));
+        assert_eq!(live_after_touches(), 2);
+        JoinBug::inject(None);
+    }
+}
+
+#[test]
 fn value_spares_only_one_of_its_sibling_deletes_from_purging() {
     let mut item = put(&Siblings::default(), 1, 0);
     for millis in [2, 4, 6] {
@@ -147,6 +165,8 @@ fn golden_values_pin_the_formats_of_level_5() {
     let item = joined(&joined(&updated(&first, 3), &deleted(&first, 2), KeepSiblings), &sibling, KeepSiblings);
     let item = touched(&item, 6, 100);
     assert_eq!(Siblings::decode(&item.to_record()).as_ref(), Ok(&item));
+
+    assert_eq!(Receipt::NO_VERSION.to_bits(), u128::MAX);
 
     let address = Address::new("t".into(), "k".into(), Bytes::new()).unwrap();
     let token = CausalContext::of(&item).to_unsigned_token(&address);
