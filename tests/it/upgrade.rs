@@ -10,13 +10,14 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
-use quorate_protocol::wire::{Hello, Kind};
+use quorate_protocol::wire::{FailureCode, Hello, Kind, SnapshotClass, SnapshotRequest, encode_control};
 use serde_json::json;
 
 use self::load::Load;
 use crate::formats::{OLDEST_LEVEL_VARIABLE, assert_prints, call, roster, spec, storage_format};
 use crate::poll;
 use crate::rebalance::change;
+use crate::support::backup::Repository;
 use crate::support::{
     CliCommand, ClusterOptions, RawConnection, Signal, TestCluster, frame, hello_for, runtime, shell, tested_program,
 };
@@ -28,6 +29,8 @@ pub(crate) const PREPARE: FormatPhase = FormatPhase::Prepare(NEW);
 const TOO_OLD: &str = "the node is too old for format level 5; upgrade it";
 /// The end of the error of a handshake between an older node and a prepared one.
 const NO_COMMON_VERSION: &str = "upgrade the older one";
+/// The end of the error that a command of the previous release is given instead of item records.
+const CANNOT_DECODE: &str = "at format level 5, which this version cannot decode; upgrade this command";
 /// The start of the line of `quorate status` that lists the fixes of the new level.
 const WAITING_FIXES: &str = "fixes that wait for format level 5: one node that is cut off";
 
@@ -117,6 +120,11 @@ fn upgrade_under_load(old: &Release) {
     (0..3).for_each(|node| old.install(&mut cluster, node));
     cluster.launch();
     let load = &Load::new(&cluster, old);
+    let repository = Repository::at("repository").with_env("QUORATE_BACKUP_KEY_FILE", "backup.key");
+    old.command(repository.command("init")).run().expect_code(0);
+    let profile = cluster.path("admin.toml");
+    let back_up =
+        |release: &Release| release.command(repository.command("create").env("QUORATE_PROFILE", &profile)).run();
     load.during(|| {
         for (pass, release) in [new, old, new].into_iter().enumerate() {
             for node in 0..3 {
@@ -128,8 +136,16 @@ fn upgrade_under_load(old: &Release) {
             }
             assert_prints(cluster.admin("status"), WAITING_FIXES);
         }
+        back_up(old).expect_code(0);
         enable_with_a_kill_at_each_stage(&mut cluster, load, old);
     });
+    // A command that only plays the previous release still announces the latest protocol version.
+    if old.program != new.program {
+        back_up(old).expect_code(8).expect_stderr(&[CANNOT_DECODE]);
+    }
+    assert_eq!(repository.ids().len(), 1);
+    back_up(new).expect_code(0);
+    repository.run("verify latest --read-data");
     assert_eq!([0, 1, 2].map(|node| storage_format(&cluster, node)), [13; 3]);
     assert_eq!(cluster.as_admin("status --json").json()["waiting_fixes"], json!([]));
     let grants = old.command(cluster.admin("access list shop")).run().expect_code(0).text();
@@ -231,6 +247,21 @@ async fn connect_as_n2(cluster: &TestCluster, to: SocketAddr, release: FormatLev
         ..hello_for(&credentials)
     };
     RawConnection::connect_with_hello(&credentials, to, &hello).await
+}
+
+#[test]
+fn older_client_is_refused_a_snapshot_with_the_remedy() {
+    let cluster = start_upgraded(1);
+    send_phase(&cluster, 0, PREPARE);
+    let credentials = cluster.credentials("ops");
+    let version = OLD.protocol_version();
+    let hello = Hello { version_min: version, version_max: version, ..hello_for(&credentials) };
+    let take = frame(Kind::Snapshot, 1, encode_control(&SnapshotRequest::Take(SnapshotClass::Admin)));
+    let failure = runtime().block_on(async {
+        let connection = RawConnection::connect_with_hello(&credentials, cluster.shard_address(0), &hello).await;
+        connection.unwrap().expect_failure(&take).await
+    });
+    assert!(failure.code == FailureCode::NotAllowed && failure.message.contains(CANNOT_DECODE), "{failure}");
 }
 
 #[test]

@@ -237,7 +237,9 @@ impl SessionHandler for ShardSessionHandler {
             let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
             let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
             let access = ResourceAccess::of(&authorized);
-            let admitted = authorized.and_then(|()| shared.quotas.admit_frame(&peer.identity().role, &frame));
+            let admitted = authorized
+                .and_then(|()| shared.format_gate.check_request(peer.hello().supported_level(), &frame))
+                .and_then(|()| shared.quotas.admit_frame(&peer.identity().role, &frame));
             match admitted.and_then(|quota| Ok((quota, admission.admit_kind(frame.kind(), frame.body.len())?))) {
                 Ok((quota, permit)) => {
                     if frame.kind() == Some(Kind::Changes) {
