@@ -93,11 +93,18 @@ pub struct Value {
     pub hlc: Hlc,
     /// The time at which the value expires, if it has a TTL.
     pub expires_at: Option<WallTime>,
+    /// Whether a restore or an import has stored the value, with its original write time.
+    pub is_restored: bool,
 }
 
 impl<'a> From<&'a Value> for StampedValue<'a> {
-    fn from(Value { bytes, dot, hlc, expires_at, .. }: &'a Value) -> Self {
-        Self { stamp: WriteStamp::new(*hlc, *dot, bytes), expires_at: *expires_at, value: bytes }
+    fn from(Value { bytes, dot, hlc, expires_at, is_restored, .. }: &'a Value) -> Self {
+        Self {
+            stamp: WriteStamp::new(*hlc, *dot, bytes),
+            expires_at: *expires_at,
+            is_restored: *is_restored,
+            value: bytes,
+        }
     }
 }
 
@@ -122,6 +129,7 @@ impl From<GetReply> for Versions {
             written_at: version.write_time().wall_time(),
             hlc: version.write_time(),
             expires_at: version.lifetime.expires_at.time(),
+            is_restored: version.origin.preserved_time.is_some(),
             bytes: version.value,
         };
         Self { context: Context::from_token(reply.token), values: reply.versions.into_iter().map(value).collect() }

@@ -28,6 +28,9 @@
 //! time that the delete has seen, and a read returns that in its context. The merge drops the attributes up to that
 //! time, and the next update stores it as the time of a replacement: I49 (updates keep deletes).
 //!
+//! A restored sibling keeps its attributes, because it was written to bring them back. If it has any of that age, the
+//! next update does not store the time, which would remove them.
+//!
 //! # Expiry
 //!
 //! An update keeps the latest expiry of the siblings that it has read, and a concurrent touch changes that too. A
@@ -323,11 +326,8 @@ impl DeletedAttributes {
         let Some(record) = self.until.and_then(|_| Attributes::decode(value.stamp, value.value.clone())) else {
             return Some(value.value.clone());
         };
-        if self.includes(value.stamp, &record) {
-            return None;
-        }
         let count = record.by_name.len();
-        let rest = Attributes::merge(&[record, self.to_record()]);
+        let rest = self.apply(value, record)?;
         if rest.by_name.len() == count {
             return Some(value.value.clone());
         }
@@ -335,9 +335,21 @@ impl DeletedAttributes {
         Some(RecordUpdate::default().encode(BTreeMap::new(), &rest, seen).expect("an empty update exceeds no limit"))
     }
 
-    /// Returns whether the write with this `stamp`, which has stored `record`, is deleted entirely.
-    fn includes(self, stamp: WriteStamp, record: &Attributes) -> bool {
-        self.until.is_some_and(|until| stamp.hlc.max(record.latest_hlc()) <= until)
+    /// Returns the part of `record`, which was decoded from `value`, that remains. Returns `None` if the write itself
+    /// is deleted.
+    fn apply(self, value: StampedValue<'_>, mut record: Attributes) -> Option<Attributes> {
+        if value.is_restored {
+            return Some(record);
+        }
+        if self.covers(value.stamp.hlc.max(record.latest_hlc())) {
+            return None;
+        }
+        record.by_name.retain(|_, state| !self.covers(state.stamp.hlc));
+        Some(record)
+    }
+
+    fn covers(self, time: Hlc) -> bool {
+        self.until.is_some_and(|until| time <= until)
     }
 
     /// Returns an empty record that replaces all deleted changes in a merge.
@@ -361,15 +373,15 @@ impl Attributes {
         let deleted = DeletedAttributes::of(token);
         let mut records = Vec::new();
         for version in versions.into_iter().map(Into::into) {
-            let record = Self::decode_version(version)?;
-            if !deleted.includes(version.stamp, &record) {
-                records.push(record);
-            }
+            records.extend(deleted.apply(version, Self::decode_version(version)?));
         }
         if records.is_empty() {
             return Ok(None);
         }
-        records.push(deleted.to_record());
+        // Only a restored sibling can still have a change of that age.
+        if !records.iter().flat_map(|record| record.by_name.values()).any(|state| deleted.covers(state.stamp.hlc)) {
+            records.push(deleted.to_record());
+        }
         Ok(Some(Self::merge_siblings(&records)))
     }
 
@@ -383,7 +395,7 @@ impl Attributes {
         Ok(Self::merge_siblings(&records?))
     }
 
-    fn decode_version(StampedValue { stamp, expires_at, value }: StampedValue<'_>) -> Result<Self, RecordError> {
+    fn decode_version(StampedValue { stamp, expires_at, value, .. }: StampedValue<'_>) -> Result<Self, RecordError> {
         let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
         Ok(Self { expiry: VersionExpiry { time: expires_at.unwrap_or(NEVER), ..one.expiry }, ..one })
     }

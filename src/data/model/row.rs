@@ -313,7 +313,7 @@ impl Cell {
         if time.is_none() {
             siblings.truncate(1);
         }
-        let to_cell = |StampedValue { stamp, expires_at, value }: StampedValue<'_>| {
+        let to_cell = |StampedValue { stamp, expires_at, value, .. }: StampedValue<'_>| {
             let time = time.unwrap_or(Timestamp(stamp.hlc.wall_time().as_millis().saturating_mul(1_000)));
             Self { column: column.clone(), time, expires_at, value: value.clone(), sort: sort.clone() }
         };

@@ -13,6 +13,8 @@ pub struct StampedValue<'a> {
     pub stamp: WriteStamp,
     /// The time at which the value expires, if it has a TTL.
     pub expires_at: Option<WallTime>,
+    /// Whether a restore or an import has stored the value, with its original timestamp.
+    pub is_restored: bool,
     /// The stored bytes.
     pub value: &'a Bytes,
 }
@@ -22,6 +24,7 @@ impl<'a> From<&'a Version> for StampedValue<'a> {
         Self {
             stamp: WriteStamp::new(version.write_time(), version.dot, &version.value),
             expires_at: version.lifetime.expires_at.time(),
+            is_restored: version.origin.preserved_time.is_some(),
             value: &version.value,
         }
     }
@@ -30,7 +33,7 @@ impl<'a> From<&'a Version> for StampedValue<'a> {
 /// Combines a value with the timestamp and ID of its write. The value never expires.
 impl<'a> From<(WriteStamp, &'a Bytes)> for StampedValue<'a> {
     fn from((stamp, value): (WriteStamp, &'a Bytes)) -> Self {
-        Self { stamp, expires_at: None, value }
+        Self { stamp, expires_at: None, is_restored: false, value }
     }
 }
 

@@ -79,14 +79,12 @@ impl Siblings {
 
     /// Returns the write time up to which the item's tombstones delete the attributes of a record.
     ///
-    /// A deleted item has it too, because the update that replaces its tombstone must pass it on. An item with a
-    /// restored value has none: that value was written to bring old attributes back.
+    /// A deleted item has it too, because the update that replaces its tombstone must pass it on.
     fn deleted_until(&self) -> Option<Hlc> {
         #[cfg(feature = "fault-injection")]
         if has_bug(JoinBug::HideLoneDelete) && self.is_deleted() {
             return None;
         }
-        let until = self.versions.iter().filter_map(Version::deleted_until).max()?;
-        self.versions.iter().all(|version| version.origin.preserved_time.is_none()).then_some(until)
+        self.versions.iter().filter_map(Version::deleted_until).max()
     }
 }

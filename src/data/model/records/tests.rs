@@ -167,6 +167,7 @@ fn record_expires_with_its_last_sibling() {
         let version = |(counter, end): (u64, &Option<u64>)| StampedValue {
             stamp: stamp(1, counter),
             expires_at: end.map(WallTime::from_millis),
+            is_restored: false,
             value: &value,
         };
         let read = Attributes::read((1..).zip(ends).map(version)).unwrap();
@@ -182,8 +183,8 @@ fn update_that_could_not_read_the_record_does_not_make_it_permanent() {
     let blind = set("b", "2").encode_blind_without_expiry().unwrap();
     let end = Some(WallTime::from_millis(7));
     let versions = [
-        StampedValue { stamp: stamp(1, 1), expires_at: end, value: &expiring },
-        StampedValue { stamp: stamp(2, 2), expires_at: None, value: &blind },
+        StampedValue { stamp: stamp(1, 1), expires_at: end, is_restored: false, value: &expiring },
+        StampedValue { stamp: stamp(2, 2), expires_at: None, is_restored: false, value: &blind },
     ];
     let merged = Attributes::read(versions).unwrap();
     assert_eq!((merged.expires_at(), merged.iter().count()), (end, 2));
@@ -412,6 +413,26 @@ fn i49_update_that_overlaps_a_delete_keeps_only_its_own_changes() {
     assert_eq!(DeletedAttributes::of(&token).remove_from((stamp(1, 1), &first).into()), None);
     let plain = Bytes::from("plain");
     assert_eq!(DeletedAttributes::of(&token).remove_from((stamp(1, 1), &plain).into()), Some(plain));
+}
+
+#[test]
+fn i49_restored_sibling_brings_back_only_its_own_attributes() {
+    let names = |record: &Attributes| to_map(record).into_keys().collect::<Vec<_>>();
+    let imported = setting("name").encode_blind().unwrap();
+    let imported = StampedValue { is_restored: true, ..(stamp(1, 9), &imported).into() };
+    let first = setting("email").encode_blind().unwrap();
+    let update = setting("seen").apply_to(&Attributes::read([(stamp(2, 1), &first)]).unwrap()).unwrap();
+    let siblings = [imported, (stamp(3, 2), &update).into()];
+    let token = token_after_delete(stamp(2, 1));
+    let read = Attributes::read_item(siblings, &token).unwrap().unwrap();
+    assert_eq!(names(&read), ["name", "seen"]);
+
+    let next = setting("new").apply_to(&read).unwrap();
+    assert_eq!(names(&Attributes::read([(stamp(4, 3), &next)]).unwrap()), ["name", "new", "seen"]);
+
+    let saved = siblings.map(|value| (value.stamp, DeletedAttributes::of(&token).remove_from(value).unwrap()));
+    let restored = Attributes::read(saved.iter().map(|(stamp, value)| (*stamp, value))).unwrap();
+    assert_eq!(names(&restored), ["name", "seen"]);
 }
 
 #[test]

@@ -183,7 +183,7 @@ fn assert_restore_keeps_cells(sort: &Bytes, count: u16) {
         let read = |actors: [u64; 2]| {
             let versions = siblings.into_iter().zip(actors).map(|((value, expires_at), actor)| {
                 let stamp = WriteStamp::new(Hlc::from_bits(1), Dot::new(ActorId::new(actor), 1), value);
-                StampedValue { stamp, expires_at, value }
+                StampedValue { stamp, expires_at, is_restored: false, value }
             });
             Cell::read(sort, versions)
         };

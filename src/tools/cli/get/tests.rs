@@ -17,6 +17,7 @@ fn value(bytes: &'static str, counter: u64) -> Value {
         written_at: WallTime::from_millis(0),
         hlc: Hlc::ZERO,
         expires_at: None,
+        is_restored: false,
     }
 }
 

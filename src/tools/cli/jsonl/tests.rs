@@ -59,6 +59,7 @@ fn encoded_lines_round_trip() {
         written_at: WallTime::from_millis(0),
         hlc: Hlc::ZERO,
         expires_at: None,
+        is_restored: false,
     };
     let address = Address::new("t".into(), Bytes::from_static(b"\xff\0key"), "s\"ort".into()).unwrap();
     let context = Context::from_token(Bytes::from_static(b"token"));
@@ -99,6 +100,7 @@ fn siblings_are_exported_oldest_first() {
         written_at: WallTime::from_millis(0),
         hlc: Hlc::from_bits(stamp),
         expires_at: None,
+        is_restored: false,
     };
     let read =
         Versions { values: [("new", 1, 8), ("old", 2, 7)].map(value).into(), context: Context::from_token("t".into()) };

@@ -117,11 +117,12 @@ fn i49_delete_applies_until_its_last_sibling_is_gone() {
 }
 
 #[test]
-fn i49_delete_spares_a_restored_value_and_the_unseen_siblings_of_a_write() {
+fn i49_delete_is_reported_next_to_a_restored_value_and_spares_unseen_siblings() {
     let first = put(&Siblings::default(), 5, 0);
     let restored = written(&Siblings::default(), 7, |new, _| new.origin.preserved_time = Some(stamp(2)));
     assert_eq!(CausalContext::of(&restored).latest_write(), stamp(2));
-    assert_eq!(CausalContext::of(&joined(&deleted(&first, 6), &restored, KeepSiblings)).times.deleted_until, None);
+    let both = joined(&deleted(&first, 6), &restored, KeepSiblings);
+    assert_eq!(CausalContext::of(&both).times.deleted_until, Some(stamp(5)));
     let siblings = joined(&first, &put(&Siblings::default(), 8, 0), KeepSiblings);
     assert_eq!(CausalContext::default().after_write(dot(5, 1), &siblings).latest_write(), stamp(5));
 }
