@@ -180,6 +180,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Changes the configuration of a bucket atomically. `edit` runs again if another writer came first.
+    ///
+    /// If the change ends an enabled lifecycle rule, and the bucket is not empty, the call takes seven seconds.
     pub async fn configure_bucket(
         &self,
         name: &BucketName,
@@ -207,6 +209,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 Err(FormatError::Malformed { .. }) => BucketConfig::default(),
                 config => config?,
             };
+            let rules = config.lifecycle.clone();
             if let Err(error) = edit(&mut config) {
                 return Ok(Err(error));
             }
@@ -216,9 +219,17 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             // An unchanged configuration is written too, so that no earlier change with an unknown outcome can apply.
             let change = if config.is_default() { Change::Delete } else { Change::put(value) };
-            if !matches!(target.write_if(if_unchanged(&found)?, change).await?, TargetWrite::ConditionFailed(_)) {
-                return Ok(Ok(()));
+            let may_end_rule = match target.write_if(if_unchanged(&found)?, change).await? {
+                TargetWrite::ConditionFailed(_) => continue,
+                TargetWrite::Canceled => false,
+                TargetWrite::Applied(_) => rules.iter().any(|rule| rule.is_ended_by(&config.lifecycle)),
+                // The rules that the earlier attempt has replaced are unknown.
+                TargetWrite::AppliedEarlier(_) => true,
+            };
+            if may_end_rule {
+                self.wait_for_late_writes(name).await;
             }
+            return Ok(Ok(()));
         }
         Err(ObjectError::Contended)
     }

@@ -11,6 +11,12 @@
 //!
 //! In a versioned bucket, step 3 adds a delete marker. The following steps then [scan](VersionScan) the versions of the
 //! page's objects, and check the rules in the same way before they delete.
+//!
+//! Each delete has a deadline that counts from the start of step 2. A request that ends a rule waits it out.
+//!
+//! # Limitations
+//!
+//! The abort of an upload takes effect with its GC record, whose write has no deadline.
 
 use std::ops::Range;
 
@@ -40,8 +46,7 @@ use crate::registers::RegisterStore;
 const DAY_MS: u64 = 24 * 3_600_000;
 /// The number of items that a step reads. It amortizes the reads of the rules.
 const STEP_ITEMS: u16 = 128;
-/// The maximum number of objects from which a step deletes. They are handled concurrently, and their deletes can still
-/// apply after their rule was removed.
+/// The maximum number of objects from which a step deletes. They are handled concurrently.
 const STEP_DELETES_MAX: usize = 32;
 /// The number of tries of a step after which its failing items are left to the next day's pass.
 const STEP_TRIES_MAX: u32 = 3;
@@ -111,6 +116,15 @@ const fn day(time: WallTime) -> u64 {
 }
 
 impl LifecycleRule {
+    /// Returns whether this rule is enabled, and none of `rules` is the same apart from its name and its XML form.
+    pub(super) fn is_ended_by(&self, rules: &[Self]) -> bool {
+        let is_same = |rule: &Self| {
+            let Self { has_filter, has_and, .. } = *self;
+            rule.prefix == self.prefix && Self { id: self.id.clone(), has_filter, has_and, ..rule.clone() } == *self
+        };
+        self.is_enabled && !rules.iter().any(is_same)
+    }
+
     /// Returns whether the filter covers a version with this manifest, or else a marker.
     fn matches(&self, name: &ObjectName, manifest: Option<&Manifest>) -> bool {
         let size = manifest.map_or(0, |manifest| manifest.size);
@@ -303,7 +317,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let request = RangeRequest { until: range.end.clone(), limit: STEP_ITEMS, ..RangeRequest::from(first.clone()) };
         let mut skipped = Vec::new();
         let (items, mut rest) = self.read_page_skipping(request, Some(&mut skipped)).await?;
-        // The bucket is read again before the deletes begin.
+        // The bucket and its rules are read again before the deletes begin.
         let deadline = self.items.instant().after(UNVERSIONED_WRITE_TIMEOUT);
         let mut deletes = Vec::new();
         let mut scans = Vec::new();
@@ -342,7 +356,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(stats)
     }
 
-    /// Expires an object or aborts an upload. An unversioned object is not deleted after `deadline`.
+    /// Expires an object or aborts an upload. An object is not deleted after `deadline`.
     async fn delete_due(
         &self,
         bucket: &BucketName,
@@ -364,18 +378,20 @@ impl<I: RegisterStore> ObjectStore<I> {
         if has_bug(VersionBug::ExpireWithoutSettling) {
             return self.write_if(address, unchanged, head.add(None, None)).await.map(|_| LifecycleStats::default());
         }
-        let is_deleted = if head.is_versioned || versioning == Versioning::Enabled {
+        let written = if head.is_versioned || versioning == Versioning::Enabled {
             // The marker is the first step toward freeing the space of the version.
             let store = self.with_purpose(WritePurpose::FreeSpace);
-            store.settle((bucket, &name), &head, revision).await?
-                && store.write_if(address, unchanged, head.add(None, None)).await?.is_ok()
+            if !store.settle((bucket, &name), &head, revision).await? {
+                return Ok(LifecycleStats::default());
+            }
+            store.target(address).write_by(Some(deadline), unchanged, head.add(None, None)).await
         } else {
             if let Some(manifest) = head.manifest() {
                 self.release_chunks((bucket, &name), manifest, VersionId::NULL).await?;
             }
-            let written = self.target(address).write_by(Some(deadline), unchanged, Change::Delete).await;
-            matches!(written.map_err(write_error)?, TargetWrite::Applied(_))
+            self.target(address).write_by(Some(deadline), unchanged, Change::Delete).await
         };
+        let is_deleted = matches!(written.map_err(write_error)?, TargetWrite::Applied(_));
         Ok(LifecycleStats { expired: is_deleted.into(), aborted: 0 })
     }
 
@@ -390,12 +406,13 @@ impl<I: RegisterStore> ObjectStore<I> {
         let first = scans.len().saturating_sub(STEP_DELETES_MAX);
         let selected = join_all(scans[first..].iter().map(|scan| scan.select(self, bucket, &enabled.rules))).await;
         let has_deletes = selected.iter().flatten().any(|due| !due.is_empty());
+        let deadline = self.items.instant().after(UNVERSIONED_WRITE_TIMEOUT);
         if has_deletes && self.enabled_rules(bucket).await?.as_ref() != Some(enabled) {
             return Ok(stats);
         }
         let steps = scans.split_off(first).into_iter().zip(selected).map(|(mut scan, due)| async move {
             let mut deleted = 0;
-            let has_more = async { scan.delete(self, bucket, due?, &mut deleted).await }.await;
+            let has_more = async { scan.delete(self, bucket, due?, deadline, &mut deleted).await }.await;
             (scan, deleted, has_more)
         });
         let mut failure = None;

@@ -343,7 +343,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         if let Some(id) = committed.version {
             // The head has the receipt of the request, which would answer this write too.
             let store = self.clone().with_invocation(None);
-            return store.delete_version_if((bucket, name), id, |_| Ok(())).await.map(drop);
+            return store.delete_version_if((bucket, name), id, None, |_| Ok(())).await.map(drop);
         }
         let address = manifest_address(bucket, name);
         let found = self.read(address.clone()).await?;

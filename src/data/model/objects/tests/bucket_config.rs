@@ -4,6 +4,7 @@ use quorate_protocol::types::{BUCKET_CONFIGS_TABLE, WallTime};
 
 use super::races::{REQUESTS_MAX, SIZE};
 use super::*;
+use crate::item_store::{Attempt, ItemStore as _};
 
 const PAST: Expiration = Expiration::Date(WallTime::from_millis(0));
 
@@ -186,6 +187,72 @@ fn i21_object_written_after_the_rule_or_bucket_was_removed_survives() {
             fixture.get("a").unwrap();
         }
     }
+}
+
+#[test]
+fn i21_no_object_or_version_is_deleted_after_its_rule_was_removed() {
+    let noncurrent = Some(NoncurrentExpiration { days: Some(1), newer_versions: None });
+    let of_versions = LifecycleRule { is_enabled: true, noncurrent, ..LifecycleRule::default() };
+    for (is_versioned, rule) in [(false, rule("", PAST)), (true, rule("", PAST)), (true, of_versions)] {
+        for requests in 0..REQUESTS_MAX {
+            let fixture = if is_versioned { Fixture::versioned() } else { Fixture::new() };
+            (0..2).for_each(|seed| drop(fixture.put("a", &bytes(9, seed)).unwrap()));
+            fixture.set_rules(std::slice::from_ref(&rule));
+            fixture.memory.advance(2 * DAY);
+            let steps = async {
+                let cursor = &mut LifecycleCursor::default();
+                for _ in 0..2 {
+                    drop(fixture.objects.lifecycle_step(&fixture.bucket, cursor).await);
+                }
+            };
+            let mut remaining = Vec::new();
+            fixture.stall(steps, requests, || {
+                fixture.set_rules(&[]);
+                remaining = fixture.ids();
+            });
+            assert_eq!(fixture.ids(), remaining, "{rule:?} {is_versioned} {requests}");
+        }
+    }
+}
+
+#[test]
+fn only_the_end_of_an_enabled_rule_waits_and_not_in_an_empty_bucket() {
+    let fixture = Fixture::new();
+    let waits = |objects: &ObjectStore<MemoryStore>, rules: &[LifecycleRule]| {
+        let start = fixture.memory.instant();
+        poll_once(objects.configure_bucket(&fixture.bucket, |config| config.lifecycle = rules.to_vec())).unwrap();
+        fixture.memory.instant() > start
+    };
+    fixture.set_rules(&[rule("old", PAST)]);
+    assert!(!waits(&fixture.objects, &[rule("a", PAST)]));
+    fixture.put("x", &bytes(9, 1)).unwrap();
+    let renamed = LifecycleRule { id: "new".into(), has_filter: true, ..rule("a", PAST) };
+    let disabled = LifecycleRule { is_enabled: false, ..rule("a", PAST) };
+    for (rules, expected) in [
+        (vec![rule("b", PAST), renamed], false),
+        (vec![rule("b", Expiration::Days(1)), rule("a", PAST)], true),
+        (vec![rule("b", Expiration::Days(1)), disabled], true),
+        (vec![rule("b", Expiration::Days(1))], false),
+    ] {
+        assert_eq!(waits(&fixture.objects, &rules), expected, "{rules:?}");
+    }
+    for attempt in [Attempt::First, Attempt::Repeat] {
+        let objects = fixture.objects.clone().with_invocation(Some(Invocation::new("key", b"id", attempt)));
+        assert!(waits(&objects, &[]), "{attempt:?}");
+    }
+}
+
+#[test]
+fn pass_over_a_slow_link_deletes_all_due_versions_without_an_error() {
+    let fixture = Fixture::versioned();
+    let ids: Vec<_> = (0..12).map(|seed| fixture.add(9, seed)).collect();
+    let noncurrent = Some(NoncurrentExpiration { days: Some(1), newer_versions: Some(1) });
+    fixture.set_rules(&[LifecycleRule { is_enabled: true, noncurrent, ..LifecycleRule::default() }]);
+    fixture.memory.advance(2 * DAY);
+    fixture.memory.set_link(Some(memory::Link { round_trip_ms: 200, chunk_ms: 0, free_at: 0, queued_ms_max: 0 }));
+    fixture.memory.time(async { assert_eq!(fixture.pass(&mut LifecycleCursor::default()).await, (10, 0)) });
+    fixture.memory.set_link(None);
+    assert_eq!(fixture.ids(), [ids[11], ids[10]]);
 }
 
 #[test]

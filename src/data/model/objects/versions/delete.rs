@@ -2,6 +2,7 @@
 
 use futures_util::future::join;
 use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::types::Instant;
 use quorate_protocol::wire::WritePurpose;
 
 use super::head::{Head, PendingChange};
@@ -14,7 +15,7 @@ use crate::objects::invocation::{Target, TargetWrite};
 use crate::objects::names::{BucketName, ObjectName};
 use crate::objects::read::manifest_address;
 use crate::objects::record::FormatError;
-use crate::objects::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of};
+use crate::objects::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of, write_error};
 use crate::registers::RegisterStore;
 
 impl<I: RegisterStore> ObjectStore<I> {
@@ -29,7 +30,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         condition: &ObjectCondition,
     ) -> Result<Deletion, StoreError<I>> {
         let result =
-            self.delete_version_if((bucket, name), id, |head| condition.check((bucket, name), head.manifest()));
+            self.delete_version_if((bucket, name), id, None, |head| condition.check((bucket, name), head.manifest()));
         let result = result.await;
         if matches!(result, Ok(Deletion::Absent) | Err(ObjectError::NoSuchObject(..))) {
             self.find_bucket(bucket).await?;
@@ -37,11 +38,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         result
     }
 
-    /// Destroys one version or marker, unless `check` fails for the head.
+    /// Destroys one version or marker, unless `check` fails for the head or `deadline` has passed.
     pub(in crate::objects) async fn delete_version_if(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         id: VersionId,
+        deadline: Option<Instant>,
         check: impl Fn(&Head) -> Result<(), StoreError<I>> + Send + Sync,
     ) -> Result<Deletion, StoreError<I>> {
         let mut store = self.with_purpose(WritePurpose::FreeSpace);
@@ -49,7 +51,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             store = self.clone();
         }
         let mut target = store.target(manifest_address(bucket, name));
-        let result = store.try_delete_version(&mut target, (bucket, name), id, &check).await;
+        let result = store.try_delete_version(&mut target, (bucket, name), id, deadline, &check).await;
         let ends_without_write = matches!(
             result,
             Ok(Deletion::Absent) | Err(ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..))
@@ -62,6 +64,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         target: &mut Target<'_, I>,
         (bucket, name): (&BucketName, &ObjectName),
         id: VersionId,
+        deadline: Option<Instant>,
         check: &(impl Fn(&Head) -> Result<(), StoreError<I>> + Sync),
     ) -> Result<Deletion, StoreError<I>> {
         let address = manifest_address(bucket, name);
@@ -108,7 +111,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 new.pending = new.current_id().map(PendingChange::Remove).or(new.pending);
             }
             let change = if is_versioned { new.rewrite() } else { Change::Delete };
-            match target.write_if(Condition::Revision(revision), change).await? {
+            match target.write_by(deadline, Condition::Revision(revision), change).await.map_err(write_error)? {
                 TargetWrite::ConditionFailed(current) => found = current,
                 TargetWrite::Applied(revision) => {
                     // The version is deleted even if this fails. The next writer settles.

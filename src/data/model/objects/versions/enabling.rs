@@ -5,6 +5,8 @@
 //!
 //! The writer reads the head before the bucket, and its write has the condition of that head's revision. A bucket that
 //! is empty after the change therefore needs no wait, and a write that creates an object needs no deadline.
+//!
+//! The deletes of lifecycle rules have the same deadline, which the removal of a rule waits out.
 
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ use crate::objects::store::{ObjectStore, StoreError, if_unchanged, store_error, 
 use crate::objects::upload::first_manifest_address;
 use crate::registers::{RegisterStore, WriteError};
 
-/// The time for which a writer may act on a read of the bucket.
+/// The time for which a writer may act on a read of the bucket or of its lifecycle rules.
 pub(in crate::objects) const UNVERSIONED_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The wait for those writes. It adds the error of a forwarded deadline, and allows for clocks at different rates.
 const UNVERSIONED_WRITE_WAIT: Duration = Duration::from_secs(7);
@@ -40,6 +42,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         if has_bug(VersionBug::EnableWithoutWait) {
             return Ok(());
         }
+        self.wait_for_late_writes(bucket).await;
+        Ok(())
+    }
+
+    /// Waits out the deadlines of the writes that rely on a setting which the caller has just changed.
+    pub(in crate::objects) async fn wait_for_late_writes(&self, bucket: &BucketName) {
         let end = self.items.instant().after(UNVERSIONED_WRITE_WAIT);
         let heads =
             RangeRequest { limit: 1, without_values: true, ..RangeRequest::from(first_manifest_address(bucket)) };
@@ -48,7 +56,6 @@ impl<I: RegisterStore> ObjectStore<I> {
         if !is_empty {
             self.items.sleep_until(end).await;
         }
-        Ok(())
     }
 
     /// Changes the unversioned head that was read as `found`. A later read, which began at `checked_at`, has found the

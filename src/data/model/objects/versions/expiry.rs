@@ -5,9 +5,10 @@
 //! tags of the current version are not edits: they leave a due version due, and must not keep the rules from an object
 //! that is written all the time.
 
-use quorate_protocol::types::WallTime;
+use quorate_protocol::types::{Instant, WallTime};
 
 use super::VersionId;
+use super::enabling::UNVERSIONED_WRITE_TIMEOUT;
 use super::head::Head;
 use super::injected_bug::{VersionBug, has_bug};
 use super::rows::{RowReader, VersionReader};
@@ -129,16 +130,22 @@ impl VersionScan {
     }
 
     /// Deletes the versions that [`Self::select`] has returned, and adds their number to `deleted`. Returns whether the
-    /// scan has more steps.
+    /// scan has more steps. No version is deleted after `deadline`.
     pub(in crate::objects) async fn delete<I: RegisterStore>(
         &mut self,
         store: &ObjectStore<I>,
         bucket: &BucketName,
         due: DueVersions,
+        deadline: Instant,
         deleted: &mut u64,
     ) -> Result<bool, StoreError<I>> {
         let mut edits = due.edits;
         for id in due.noncurrent.into_iter().chain(due.marker) {
+            // On a slow link, the next step selects the remaining versions again, and gets a new deadline.
+            if edits != due.edits && deadline.since(store.items.instant()) < UNVERSIONED_WRITE_TIMEOUT / 2 {
+                self.position = self.position.map(|position| ScanPosition { edits, ..position });
+                return Ok(true);
+            }
             let check = |head: &Head| {
                 if has_bug(VersionBug::ExpireAfterEdit) {
                     return Ok(());
@@ -146,7 +153,7 @@ impl VersionScan {
                 let is_due = head.edits == edits && (head.current_id() != Some(id) || due.marker == Some(id));
                 if is_due { Ok(()) } else { Err(ObjectError::Contended) }
             };
-            if store.delete_version_if((bucket, &self.name), id, check).await? == Deletion::Absent {
+            if store.delete_version_if((bucket, &self.name), id, Some(deadline), check).await? == Deletion::Absent {
                 return Err(ObjectError::Contended);
             }
             edits = edits.wrapping_add(1);
