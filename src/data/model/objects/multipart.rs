@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use futures_util::future::{OptionFuture, join};
+use futures_util::future::{OptionFuture, join, join3};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::{GetReply, RangeRequest};
@@ -139,11 +139,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         let stored = async {
             let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
             // If the upload still exists now, the GC record that ends it finds this attempt with all of its chunks.
-            let (written, refreshed) = join(writes.finish(), self.refresh(&upload_record)).await;
+            let (written, refreshed, previous) =
+                join3(writes.finish(), self.refresh(&upload_record), self.last_modified(upload.id, number)).await;
             written.and(refreshed)?;
-            Ok((size, etag().map_err(ObjectError::Source)?.into()))
+            Ok((size, previous?, etag().map_err(ObjectError::Source)?.into()))
         };
-        let (size, ObjectDigest { etag, headers: checksums, .. }) = match Box::pin(stored).await {
+        let (size, previous, ObjectDigest { etag, headers: checksums, .. }) = match Box::pin(stored).await {
             Ok(stored) => stored,
             // Object GC may never visit this upload again. No completion can have selected an unfinished attempt.
             Err(ObjectError::NoSuchUpload) => {
@@ -157,7 +158,8 @@ impl<I: RegisterStore> ObjectStore<I> {
                 return Err(error);
             }
         };
-        let modified = self.items.now().as_millis();
+        // The newest attempt is the one with the latest time, even if this node's clock is slow.
+        let modified = self.items.now().as_millis().max(previous.saturating_add(1));
         let listed = ListedPart { number, extent: Extent { id: extent, size }, etag, modified, checksums };
         let reserved = listed.extent.chunks();
         let completed = Some(UploadedPart { size, etag: listed.etag.clone() });
@@ -168,6 +170,14 @@ impl<I: RegisterStore> ObjectStore<I> {
             return Err(ObjectError::NoSuchUpload);
         }
         Ok(listed)
+    }
+
+    /// Returns the latest [`ListedPart::modified`] of the completed attempts of one part, or zero.
+    async fn last_modified(&self, upload: u128, number: u16) -> Result<u64, StoreError<I>> {
+        let until = part_address(upload, number + 1, 0).sort().clone();
+        let attempts =
+            self.attempts_in(RangeRequest { until, ..RangeRequest::from(part_address(upload, number, 0)) }).await?;
+        Ok(attempts.into_iter().filter_map(completed_part).map(|part| part.modified).max().unwrap_or(0))
     }
 
     /// Lists the completed parts of a multipart upload by part number. If a part was uploaded several times, only the
@@ -370,8 +380,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Lists the stored metadata of all parts of a multipart upload, with one entry for each attempt to send a part.
     /// Each entry is keyed by the part number and the ID under which that attempt stores its chunks.
     pub(super) async fn part_attempts(&self, upload: u128) -> Result<Vec<((u16, u128), PartRecord)>, StoreError<I>> {
+        self.attempts_in(RangeRequest::from(parts_table_address(upload, FIRST_PART.into()))).await
+    }
+
+    async fn attempts_in(&self, range: RangeRequest) -> Result<Vec<((u16, u128), PartRecord)>, StoreError<I>> {
         let mut attempts = Vec::new();
-        let range = RangeRequest::from(parts_table_address(upload, FIRST_PART.into()));
         for (address, found) in self.read_all(range).await? {
             let Some(version) = found.versions.first() else { continue };
             let key = parse_part_key(address.sort()).ok_or(FormatError::Malformed { what: PART_RECORD });

@@ -66,6 +66,8 @@ struct MemoryState {
     /// The RNG state that determines the number of yields.
     rng: u32,
     now: u64,
+    /// The time by which the wall clock of the store's user is behind `now`.
+    clock_lag_ms: u64,
     next_id: u64,
     /// The number of tombstones that range reads have passed over.
     tombstones_scanned: usize,
@@ -151,6 +153,10 @@ impl MemoryStore {
 
     pub(super) fn advance(&self, millis: u64) {
         self.state().now += millis;
+    }
+
+    pub(super) fn set_clock_lag(&self, millis: u64) {
+        self.state().clock_lag_ms = millis;
     }
 
     /// Makes each later request yield 1 to `yields_max` times, so that concurrent requests interleave.
@@ -437,7 +443,8 @@ impl ItemStore for MemoryStore {
     }
 
     fn now(&self) -> WallTime {
-        WallTime::from_millis(self.state().now)
+        let state = self.state();
+        WallTime::from_millis(state.now - state.clock_lag_ms)
     }
 
     fn instant(&self) -> Instant {

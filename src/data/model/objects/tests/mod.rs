@@ -1,6 +1,7 @@
 //! Tests of the object store against an in-memory item store.
 
 mod bucket_config;
+mod clocks;
 mod invocations;
 mod links;
 mod listing;
