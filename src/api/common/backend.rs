@@ -64,6 +64,11 @@ pub trait Backend: Debug + Send + Sync {
     /// a cluster of one, it is the local time.
     fn agreed_time(&self) -> Option<WallTime>;
 
+    /// Returns the time from which a lifetime counts. No single wrong clock makes it early, once another is known.
+    fn start_time(&self) -> WallTime {
+        self.now()
+    }
+
     /// Reads the monotonic clock.
     fn instant(&self) -> Instant;
 

@@ -241,6 +241,10 @@ impl ItemStore for NodeItemStore {
         self.shards.backend.agreed_time().unwrap_or_default()
     }
 
+    fn start_time(&self) -> WallTime {
+        self.shards.backend.start_time()
+    }
+
     fn instant(&self) -> Instant {
         self.shards.backend.instant()
     }

@@ -71,6 +71,11 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
         self.now()
     }
 
+    /// Returns the time from which a grace period counts. A node's is one that no single wrong clock makes early.
+    fn start_time(&self) -> WallTime {
+        self.now()
+    }
+
     /// Reads a monotonic clock that all clones of this store share. Timeouts and leases use it.
     fn instant(&self) -> Instant;
 

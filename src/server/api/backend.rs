@@ -71,6 +71,10 @@ impl Backend for NodeShared {
         if self.view()?.others().next().is_none() { Some(now.wall_time) } else { self.peer_clocks.agreed_time(now) }
     }
 
+    fn start_time(&self) -> WallTime {
+        self.peer_clocks.start_time(self.clock.now())
+    }
+
     fn instant(&self) -> Instant {
         self.clock.instant()
     }

@@ -50,6 +50,11 @@ impl PeerClocks {
         Some(bounds.ttl_clock(now.instant, now.wall_time).end)
     }
 
+    /// Returns the median of all known clocks, or the later of two.
+    pub(crate) fn start_time(&self, now: Now) -> WallTime {
+        self.bounds().ttl_clock(now.instant, now.wall_time).start
+    }
+
     /// Returns whether the clock of a member is due to be read again.
     pub(crate) fn needs_reading(&self, node: NodeId, now: Now) -> bool {
         self.lock().skew.needs_sample(node, now.instant, now.wall_time)

@@ -544,7 +544,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         let cause = GcCause::Replaced;
         let multipart = manifest.is_multipart();
-        let created = self.items.now().as_millis();
+        let created = self.items.start_time().as_millis();
         let versions = VersionSearch::Only(id);
         let record = GcRecord { name: name.to_string(), upload, versions, cause, chunks, multipart, created };
         self.schedule_gc(bucket, &record, record.first_due(&self.grace)).await

@@ -213,7 +213,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         // The replacing write must not apply after its GC record is gone.
         Ok(match self.bump_head(address, &found).await? {
             Ok(()) => GcAction::Keep,
-            Err(_) => GcAction::Wait(WallTime::from_millis(self.items.now().as_millis() + self.grace.readers_ms)),
+            Err(_) => {
+                GcAction::Wait(WallTime::from_millis(self.items.start_time().as_millis() + self.grace.readers_ms))
+            }
         })
     }
 
@@ -238,7 +240,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         if gc_record.multipart && !self.part_lists(gc_record.upload).await?.is_empty() {
             // The upload may have been an object until a moment ago, so its downloads get a full grace period.
-            let created = self.items.now().as_millis();
+            let created = self.items.start_time().as_millis();
             let replaced = GcRecord { cause: GcCause::Replaced, created, ..gc_record.clone() };
             self.schedule_gc(bucket, &replaced, replaced.first_due(&self.grace)).await?;
             return Ok(GcAction::Keep);

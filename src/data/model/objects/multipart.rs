@@ -330,7 +330,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             cause: GcCause::Abandoned,
             chunks: upload.reserved,
             multipart: upload.multipart.is_some(),
-            created: self.items.now().as_millis(),
+            created: self.items.start_time().as_millis(),
         };
         self.schedule_gc(bucket, &gc_record, gc_record.first_due(&self.grace)).await?;
         self.write_if(address, condition, Change::Delete).await.map(drop)

@@ -6,9 +6,8 @@
 //!
 //! # Limitations
 //!
-//! `Object::read` checks only while its consumer takes bytes. If it pauses for most of the grace period, or the clock
-//! of the node that replaces the object is that far behind, it can fail with `ObjectError::Replaced`. It never returns
-//! wrong bytes.
+//! `Object::read` checks only while its consumer takes bytes. If it pauses for most of the grace period, it can fail
+//! with `ObjectError::Replaced`. It never returns wrong bytes.
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, OBJECT_GC_TABLE, WallTime};

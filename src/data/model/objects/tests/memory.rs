@@ -66,7 +66,7 @@ struct MemoryState {
     /// The RNG state that determines the number of yields.
     rng: u32,
     now: u64,
-    /// The time by which the wall clock of the store's user is behind `now`.
+    /// The time by which the wall clock of the store's node is behind `now`.
     clock_lag_ms: u64,
     next_id: u64,
     /// The number of tombstones that range reads have passed over.
@@ -378,7 +378,7 @@ impl ItemStore for MemoryStore {
         if item.versions().iter().filter(|version| !context.covers(version.dot)).count() >= VERSIONS_MAX {
             return Err(MemoryError::TooManySiblings);
         }
-        let now = WallTime::from_millis(state.now);
+        let now = WallTime::from_millis(state.now - state.clock_lag_ms);
         let origin =
             WriteOrigin { context_hash: context.fingerprint(), ..WriteOrigin::new(request.write_id, request.checksum) };
         let version = Version {
@@ -445,6 +445,14 @@ impl ItemStore for MemoryStore {
     fn now(&self) -> WallTime {
         let state = self.state();
         WallTime::from_millis(state.now - state.clock_lag_ms)
+    }
+
+    fn expiry_time(&self) -> WallTime {
+        WallTime::from_millis(self.state().now)
+    }
+
+    fn start_time(&self) -> WallTime {
+        self.expiry_time()
     }
 
     fn instant(&self) -> Instant {
