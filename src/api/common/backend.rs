@@ -69,6 +69,11 @@ pub trait Backend: Debug + Send + Sync {
         self.now()
     }
 
+    /// Returns the earliest time with which any member stamps a write now, as far as their clocks are known.
+    fn earliest_time(&self) -> WallTime {
+        self.now()
+    }
+
     /// Reads the monotonic clock.
     fn instant(&self) -> Instant;
 

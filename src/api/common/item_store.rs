@@ -245,6 +245,10 @@ impl ItemStore for NodeItemStore {
         self.shards.backend.start_time()
     }
 
+    fn earliest_time(&self) -> WallTime {
+        self.shards.backend.earliest_time()
+    }
+
     fn instant(&self) -> Instant {
         self.shards.backend.instant()
     }

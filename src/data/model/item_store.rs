@@ -76,6 +76,11 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
         self.now()
     }
 
+    /// Returns the earliest time with which any node stamps a write now, as far as the store knows their clocks.
+    fn earliest_time(&self) -> WallTime {
+        self.now()
+    }
+
     /// Reads a monotonic clock that all clones of this store share. Timeouts and leases use it.
     fn instant(&self) -> Instant;
 

@@ -75,6 +75,10 @@ impl Backend for NodeShared {
         self.peer_clocks.start_time(self.clock.now())
     }
 
+    fn earliest_time(&self) -> WallTime {
+        self.peer_clocks.earliest_time(self.clock.now())
+    }
+
     fn instant(&self) -> Instant {
         self.clock.instant()
     }

@@ -55,6 +55,11 @@ impl PeerClocks {
         self.bounds().ttl_clock(now.instant, now.wall_time).start
     }
 
+    /// Returns the earliest time with which any member stamps a write.
+    pub(crate) fn earliest_time(&self, now: Now) -> WallTime {
+        self.bounds().earliest_time(now.instant, now.wall_time)
+    }
+
     /// Returns whether the clock of a member is due to be read again.
     pub(crate) fn needs_reading(&self, node: NodeId, now: Now) -> bool {
         self.lock().skew.needs_sample(node, now.instant, now.wall_time)

@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::types::limits::HLC_AHEAD_MAX;
 use crate::types::{Instant, NodeId, TtlClock, WallTime};
 
 /// The age at which a sample is renewed. Drift within it is negligible.
@@ -72,6 +73,8 @@ pub struct ClockBounds {
     /// The peer's origin, if exactly one peer has been sampled. A single peer can show that this node's clock is
     /// right, but cannot prove it wrong.
     only_sample: Option<i64>,
+    /// The origin of the slowest peer's clock.
+    slowest: i64,
 }
 
 /// One median of all clocks, including this node's.
@@ -148,6 +151,7 @@ impl ClockSkew {
             lower: median(origins.len() / 2),
             upper: median(origins.len().div_ceil(2)),
             only_sample: if let [only] = origins[..] { Some(only) } else { None },
+            slowest: origins.first().copied().unwrap_or(i64::MAX),
         }
     }
 }
@@ -163,7 +167,8 @@ impl Median {
 
 impl ClockBounds {
     /// The bounds before any peer's clock has been sampled, which accept every clock.
-    pub const NONE: Self = Self { lower: Median::OWN_CLOCK, upper: Median::OWN_CLOCK, only_sample: None };
+    pub const NONE: Self =
+        Self { lower: Median::OWN_CLOCK, upper: Median::OWN_CLOCK, only_sample: None, slowest: i64::MAX };
 
     /// Returns the times at which TTLs start and end now: the later and the earlier median of the known clocks.
     ///
@@ -177,6 +182,17 @@ impl ClockBounds {
             start: ahead(self.upper.lead_over(ours).max(self.upper.lead)),
             end: ahead(self.lower.lead_over(ours).min(self.lower.lead)),
         }
+    }
+
+    /// Returns the earliest time with which any member stamps a write now. That is the time of the slowest clock, but
+    /// a member corrects one that is wrong by more than [`HLC_AHEAD_MAX`].
+    #[must_use]
+    pub fn earliest_time(&self, instant: Instant, wall_time: WallTime) -> WallTime {
+        let lead = self.slowest.saturating_sub(clock_origin(instant, wall_time)).min(0);
+        let slowest = wall_time.as_millis().saturating_add_signed(lead);
+        let median = self.ttl_clock(instant, wall_time).end.as_millis();
+        let tolerance = u64::try_from(HLC_AHEAD_MAX.as_millis()).unwrap_or(u64::MAX);
+        WallTime::from_millis(slowest.clamp(median.saturating_sub(tolerance), median))
     }
 
     /// Returns the milliseconds by which `wall_time` is ahead of most members' clocks. The result is negative if it is
@@ -297,6 +313,22 @@ mod tests {
                 assert!(!skew.needs_sample(member, at(100), own_time));
             }
             assert_eq!(skew.bounds().ttl_clock(at(100), own_time), TtlClock::at(true_time));
+        }
+    }
+
+    #[test]
+    fn earliest_time_is_that_of_the_slowest_clock_that_stamps_writes() {
+        for (ours, others, earliest) in [
+            (0, &[][..], 0),
+            (0, &[0, 9_000], 0),
+            (9_000, &[0, 0], 0),
+            (0, &[0, -9_000], -9_000),
+            (-9_000, &[0, 0], -9_000),
+            (0, &[0, -DAY], -300_000),
+            (0, &[-DAY], -DAY),
+        ] {
+            let time = sampled(ours, others).bounds().earliest_time(at(100), wall_clock(ours));
+            assert_eq!(time, wall_clock(earliest), "{ours} among {others:?}");
         }
     }
 

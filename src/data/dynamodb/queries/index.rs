@@ -139,7 +139,7 @@ impl<'a, S: Store> IndexRead<'a, S> {
 
     fn begin(&mut self, scope: Scope) {
         let keys = self.table.definition().key_schema.attributes().chain(self.page.index.key_attributes());
-        self.page.builder.begin(scope, keys, self.table.store.now());
+        self.page.builder.begin(scope, keys, self.table.store.earliest_time());
     }
 
     /// Adds the items of `entries` that the page may lack. Returns whether the page ends before the last entry.

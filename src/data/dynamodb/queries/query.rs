@@ -106,7 +106,7 @@ impl Request for Query {
             }
         }
         page.filter.as_ref().map(|filter| filter.check_query_filter(&|name| schema.contains(name))).transpose()?;
-        page.begin(range.scope(), schema.attributes(), session.store.now());
+        page.begin(range.scope(), schema.attributes(), session.store.earliest_time());
         fill(session, &leased, range, &mut page).await?;
         let has_sort_key = schema.sort.is_some();
         let mut page = page.finish(&self.table_name, leased, session.requester).await?;

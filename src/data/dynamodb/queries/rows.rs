@@ -32,8 +32,8 @@ use crate::value::Item;
 use crate::value::stored::Reader;
 use crate::{Error, InjectedBug, Store};
 
-/// The age up to which a row may have been written during the page, given that clocks differ. Older rows cause no
-/// reread. If a clock is wrong by more, a page is still read committed, which is all that AWS promises.
+/// The age by the slowest node's clock up to which a row may have been written during the page. It allows for the error
+/// of clock samples. Older rows cause no reread.
 const RECENT_AGE: Duration = Duration::from_secs(2);
 /// Maximum number of partition keys that are reread at a time.
 const REREADS_MAX: usize = 16;
@@ -162,7 +162,7 @@ impl PageRows {
         }
     }
 
-    /// Sets the scope, before the first read.
+    /// Sets the scope, before the first read. `now` is the time of the slowest node's clock.
     pub(super) fn begin(&mut self, scope: Scope, now: WallTime) {
         self.scope = scope;
         self.began = now;

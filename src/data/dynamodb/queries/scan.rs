@@ -91,7 +91,7 @@ impl Request for Scan {
         let start = start.map(|key| encode_start_key(&table.key_schema, &key)).transpose()?;
         let start = start.map(|key| key.address(table.storage()));
         let walk = segment.walk(&session.store, table.storage(), start.as_ref())?.expecting(page.items_left());
-        page.begin(segment.scope(&session.store, start)?, table.key_schema.attributes(), session.store.now());
+        page.begin(segment.scope(&session.store, start)?, table.key_schema.attributes(), session.store.earliest_time());
         fill(session, &leased, walk, &mut page).await?;
         page.finish(&self.table_name, leased, session.requester).await
     }

@@ -549,12 +549,13 @@ fn i30_pages_are_complete_while_all_items_keep_moving() {
 }
 
 /// The reader begins while the first item has no intent yet, and one of its requests stalls until after the commit.
-/// The cases also differ in whether the items exist, and whether two installs stall.
+/// The cases also differ in whether the items exist, whether two installs stall, and whether a clock is slow.
 #[test]
 fn i27_page_shows_no_later_item_of_a_transaction_without_an_earlier_one() {
     let is_atomic = |bug, (operation, request): &(&str, Json), case: usize| {
         let things = Things::with_bug(bug);
         let stalls_installs = case & 1 == 0;
+        things.state().coordinator_lag_ms = if case & 4 == 0 { 0 } else { 10_000 };
         if case & 2 == 0 {
             (1..=3).for_each(|id: u8| things.put(&thing(id.into(), &[id])));
             things.advance(3 * SECOND);
@@ -565,7 +566,7 @@ fn i27_page_shows_no_later_item_of_a_transaction_without_an_earlier_one() {
         things.set_hook(move |request| {
             if request.node == 0 {
                 reads += 1;
-                return (reads == 1 + case / 4).then_some(Fault::DelayRequest(SECOND / 4));
+                return (reads == 1 + case / 8).then_some(Fault::DelayRequest(SECOND / 4));
             }
             item_requests += usize::from(request.table == table);
             let delay = match item_requests {
@@ -591,7 +592,7 @@ fn i27_page_shows_no_later_item_of_a_transaction_without_an_earlier_one() {
         ("Query", read("Query", &json!({}))),
         ("Scan", read("Scan", &json!({}))),
     ] {
-        let mut cases = 0..4 * if read.0 == "Scan" { 24 } else { 6 };
+        let mut cases = 0..8 * if read.0 == "Scan" { 24 } else { 6 };
         assert_eq!(cases.clone().find(|case| !is_atomic(None, &read, *case)), None, "{read:?}");
         assert!(cases.any(|case| !is_atomic(Some(InjectedBug::NoPageReread), &read, case)), "{read:?}");
     }

@@ -84,6 +84,8 @@ pub(crate) struct State {
     pub(crate) finds_empty_partitions: bool,
     /// Whether a late write is dropped after its deadline. Most guarantees must hold without that.
     pub(crate) refuses_overdue_writes: bool,
+    /// The time by which the clock that stamps revisions is behind those of the front ends.
+    pub(crate) coordinator_lag_ms: u64,
     pub(super) now: Duration,
     pub(super) hook: Option<Hook>,
     pub(super) requests: Vec<StoreRequest>,
@@ -123,6 +125,10 @@ impl State {
         WallTime::from_millis(START_MILLIS + u64::try_from(self.now.as_millis()).unwrap())
     }
 
+    fn coordinator_time(&self) -> WallTime {
+        WallTime::from_millis(self.wall_time().as_millis() - self.coordinator_lag_ms)
+    }
+
     fn random_id(&mut self) -> u128 {
         self.random = self.random.max(1).wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1);
         self.random ^ (self.random >> 64)
@@ -132,7 +138,7 @@ impl State {
         if self.unreadable.as_ref() == Some(&request.address) {
             return Err(FailureCode::Unreadable);
         }
-        let now = self.wall_time();
+        let now = self.coordinator_time();
         evaluate(self.items.entry(request.address.clone()).or_default(), request, attempt == Attempt::Repeat, now)
     }
 
@@ -323,6 +329,10 @@ impl ItemStore for TestStore {
 
     fn now(&self) -> WallTime {
         self.shared.lock().wall_time()
+    }
+
+    fn earliest_time(&self) -> WallTime {
+        self.shared.lock().coordinator_time()
     }
 
     fn instant(&self) -> Instant {
