@@ -29,6 +29,7 @@ use crate::dialer::Dialer;
 use crate::error::ClientError;
 use crate::latency::{NodePort, SharedLatency};
 use crate::liveness::Liveness;
+use crate::node_clock::NodeClock;
 
 /// Time for which a node is tried last after a call to it timed out.
 const SUSPECT_DURATION: Duration = Duration::from_secs(2);
@@ -102,6 +103,7 @@ pub(crate) struct NodeConnection {
     /// milliseconds after `opened_at`, or 0 if there is none.
     suspect_until: AtomicU64,
     liveness: Liveness,
+    pub(crate) clock: Arc<NodeClock>,
     port: NodePort,
     latency: Arc<SharedLatency>,
 }
@@ -139,6 +141,7 @@ impl NodeConnection {
     pub(crate) fn open(dialer: &Arc<Dialer>, options: ConnectionOptions) -> Result<Self, ClientError> {
         let calls = Arc::new(PendingCalls::default());
         let departures = Arc::new(Departures::default());
+        let clock = Arc::new(NodeClock::new(options.node));
         let port = (options.node, options.address.port());
         let endpoint = dialer.endpoint(&options.address)?;
         let link_options = LinkOptions {
@@ -155,6 +158,7 @@ impl NodeConnection {
             purpose: options.purpose,
             calls: calls.clone(),
             departures: departures.clone(),
+            clock: clock.clone(),
             changed: options.changed,
             on_up: options.on_up,
             port,
@@ -169,6 +173,7 @@ impl NodeConnection {
             opened_at: Instant::now(),
             suspect_until: AtomicU64::new(0),
             liveness: Liveness::default(),
+            clock,
             port,
             latency: dialer.latency.clone(),
         })
@@ -262,10 +267,11 @@ impl NodeConnection {
         }
     }
 
-    /// Sends a ping, which elicits a QUIC acknowledgment and a reply.
+    /// Sends a ping, which elicits a QUIC acknowledgment and a reply with the node's clock.
     pub(crate) fn send_ping(&self) {
         let header = Header::new(Kind::Ping, PING_CORRELATION, 0, LayoutId::default());
-        if let Err(error) = self.link.send(StreamClass::Normal, Frame::new(header, Bytes::new()).to_bytes()) {
+        if let Err(error) = self.link.send(StreamClass::Normal, Frame::new(header, self.clock.start_ping()).to_bytes())
+        {
             tracing::trace!(%error, "skipped a ping because the connection is down or its queue is full");
         }
     }
@@ -321,7 +327,7 @@ impl NodeConnection {
             tracker.record_transfer(self.port, frame.len(), now);
             tracker.try_ping(self.port, now)
         });
-        if needs_ping {
+        if needs_ping || self.clock.needs_ping() {
             self.send_ping();
         }
         let bytes = frame.len();
@@ -394,6 +400,7 @@ struct LinkHandler {
     purpose: ConnectionPurpose,
     calls: Arc<PendingCalls>,
     departures: Arc<Departures>,
+    clock: Arc<NodeClock>,
     changed: Arc<Notify>,
     on_up: OnUp,
     port: NodePort,
@@ -412,6 +419,7 @@ impl LinkOwner for LinkHandler {
     }
 
     fn on_up(&self, peer: &Peer) {
+        self.clock.reset();
         (self.on_up)(peer.hello());
         self.changed.notify_waiters();
     }
@@ -421,6 +429,7 @@ impl LinkOwner for LinkHandler {
             tracker.record_reply(self.port, frame.header.correlation, frame.body.len(), now);
             tracker.record_backlog(self.port, &frame.header, now);
         });
+        self.clock.record_reply(&frame);
         self.calls.complete(frame);
     }
 

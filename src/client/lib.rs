@@ -142,6 +142,7 @@ mod keys;
 mod latency;
 mod liveness;
 mod node;
+mod node_clock;
 mod options;
 mod out_nodes;
 mod policy_session;

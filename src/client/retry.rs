@@ -31,9 +31,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::{OpenAttempts, WriteError};
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::latency::PeerRank;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
-use quorate_protocol::types::{Address, PartitionId, WriteId, backoff};
+use quorate_protocol::types::{Address, PartitionId, WallTime, WriteId, backoff};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{Body, FailureCode, Kind, UpdateReply, UpdateRequest, WireError};
 use quorate_transport::CallError;
@@ -57,6 +58,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// A write to a linearizable item is not retried in the last fifth of its timeout, which leaves time for a reply.
 const UPDATE_RESERVE_DIVISOR: u32 = 5;
+/// The time by which a correct node's clock can be ahead of the client's estimate of the cluster's time.
+const CLUSTER_TIME_ERROR: Duration = Duration::from_millis(600);
 
 /// A malformed or corrupt reply, after which the request is retried at another owner.
 pub(crate) enum RetryableFailure {
@@ -78,6 +81,8 @@ pub(crate) struct RetryingRequest<'a> {
     write_id: Option<WriteId>,
     timeout: Duration,
     deadline: Instant,
+    /// The request, if it is a write that must not be proposed after `deadline`.
+    timed_update: Option<&'a UpdateRequest>,
     /// The nodes to which the request has been sent in the current round of retries.
     tried: TriedNodes,
     in_flight: Attempts,
@@ -125,6 +130,7 @@ impl<'a> RetryingRequest<'a> {
             write_id: None,
             timeout,
             deadline: Instant::now() + timeout,
+            timed_update: None,
             tried: TriedNodes::default(),
             in_flight: Attempts::default(),
             hedge_at: None,
@@ -139,7 +145,11 @@ impl<'a> RetryingRequest<'a> {
     }
 
     /// Sends and retries a write to a linearizable item, and determines whether a failed one may have been applied.
-    pub(crate) async fn run_update(mut self, request: &UpdateRequest) -> Result<UpdateReply, WriteError<ClientError>> {
+    pub(crate) async fn run_update(
+        mut self,
+        request: &'a UpdateRequest,
+    ) -> Result<UpdateReply, WriteError<ClientError>> {
+        self.timed_update = request.deadline.map(|_| request);
         let decode = |body| Ok(UpdateReply::decode_for(request, body)?);
         let reply = self.run(request, Kind::UpdateReply, decode).await;
         reply.map_err(|error| self.open_attempts.classify(request.write_id, error.code(), error))
@@ -276,7 +286,16 @@ impl<'a> RetryingRequest<'a> {
         let is_large = body.body_bytes() > BULK_FRAME_BYTES;
         let granted = if is_large { self.deadline } else { until };
         let limit = granted.max(self.deadline - remaining / 4);
-        match candidate.connection.start_call(self.request_kind, map.layout_id(), body, granted) {
+        let connection = &candidate.connection;
+        let call = match self.timed_update {
+            Some(update) => {
+                let update =
+                    UpdateRequest { receiver_deadline: self.receiver_deadline(map, &candidate), ..update.clone() };
+                connection.start_call(self.request_kind, map.layout_id(), &update, granted)
+            }
+            None => connection.start_call(self.request_kind, map.layout_id(), body, granted),
+        };
+        match call {
             Ok(pending) => {
                 self.in_flight.push(candidate, pending, until, limit);
                 Ok(())
@@ -286,6 +305,15 @@ impl<'a> RetryingRequest<'a> {
                 self.handle_call_error(&candidate, error).await
             }
         }
+    }
+
+    /// Converts the deadline to the wall clock of `candidate`. Until that is sampled, uses the cluster's time.
+    fn receiver_deadline(&self, map: &ClusterMap, candidate: &Candidate) -> Option<WallTime> {
+        candidate.connection.clock.convert(self.deadline).or_else(|| {
+            let remaining = self.deadline.saturating_duration_since(Instant::now()) + CLUSTER_TIME_ERROR;
+            let millis = self.shared.clock.now().as_millis().checked_add(remaining.as_millis().try_into().ok()?)?;
+            map.formats.enables(GatedFix::ForwardedDeadline).then_some(WallTime::from_millis(millis))
+        })
     }
 
     /// Waits for one of the request's attempts in flight to finish. If all attempts went to unresponsive nodes, returns

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use quorate_model::registers::test_util::evaluate;
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{Authority, CertTime, Credentials, Identity, Role};
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::register::RegisterState;
 use quorate_protocol::replica::ItemKey;
@@ -91,6 +92,7 @@ pub struct LoggedRequest {
     pub write_id: Option<WriteId>,
     pub is_repeat: bool,
     pub layout_hash: u64,
+    pub receiver_deadline: Option<WallTime>,
 }
 
 /// A test node with in-memory storage and configurable faults.
@@ -103,6 +105,7 @@ pub struct FakeNode {
     endpoints: Mutex<Vec<quinn::Endpoint>>,
     pub spec: Mutex<Option<ClusterSpec>>,
     pub is_unverified: AtomicBool,
+    pub has_latest_formats: AtomicBool,
 }
 
 impl FakeNode {
@@ -225,6 +228,7 @@ impl FakeCluster {
                 endpoints: Mutex::default(),
                 spec: Mutex::default(),
                 is_unverified: AtomicBool::default(),
+                has_latest_formats: AtomicBool::default(),
             })
         });
         let nodes: Vec<_> = nodes.collect();
@@ -423,7 +427,9 @@ impl FakeCluster {
         if kind == Kind::Ping {
             if *node.behavior.lock().unwrap() != Behavior::Unresponsive {
                 let header = Header::new(Kind::Pong, frame.header.correlation, 0, self.layout().id());
-                sender.try_send(Frame::new(header, Bytes::new()).to_bytes()).ok();
+                let now = wall_clock_now().as_millis().saturating_add_signed(self.clock_offset.load(Ordering::Relaxed));
+                let body = Bytes::from([&frame.body[..], &now.to_be_bytes()].concat());
+                sender.try_send(Frame::new(header, body).to_bytes()).ok();
             }
             return;
         }
@@ -431,8 +437,16 @@ impl FakeCluster {
         let update = (kind == Kind::Update).then(|| UpdateRequest::decode(frame.body.clone()).unwrap());
         let write_id = put.as_ref().map(|put| put.write_id).or(update.as_ref().map(|update| update.write_id));
         let is_repeat = frame.header.is_repeat();
-        let logged =
-            LoggedRequest { node: node.id, shard, kind, write_id, is_repeat, layout_hash: frame.header.layout_hash };
+        let receiver_deadline = update.as_ref().and_then(|update| update.receiver_deadline);
+        let logged = LoggedRequest {
+            node: node.id,
+            shard,
+            kind,
+            write_id,
+            is_repeat,
+            layout_hash: frame.header.layout_hash,
+            receiver_deadline,
+        };
         self.log.lock().unwrap().push(logged);
         let behavior = node.behavior.lock().unwrap().clone();
         let layout = self.layout().id();
@@ -543,6 +557,7 @@ fn view_of(nodes: &[Arc<FakeNode>], zone: &str) -> ViewReply {
 }
 
 fn status_of(node: &FakeNode) -> NodeStatus {
+    let level = if node.has_latest_formats.load(Ordering::Relaxed) { FormatLevel::LATEST } else { FormatLevel::OLDEST };
     NodeStatus {
         node: node.id,
         name: node.name.clone(),
@@ -555,6 +570,7 @@ fn status_of(node: &FakeNode) -> NodeStatus {
         hint_bytes: 5_000,
         uptime_s: 1,
         unverified: node.is_unverified.load(Ordering::Relaxed),
+        formats: NodeFormats { supported: level, cluster: ClusterFormats::at(level) },
         ..NodeStatus::sample()
     }
 }

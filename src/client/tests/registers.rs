@@ -2,7 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
-use quorate_protocol::types::WriteId;
+use quorate_model::item_store::{Attempt, ItemStore as _};
+use quorate_model::registers::RegisterStore as _;
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Consistency, WriteId};
+use quorate_protocol::wire::{GetRequest, UpdateRequest};
+use tokio::time::Instant;
 
 use super::*;
 
@@ -176,4 +181,44 @@ async fn above_revision_raises_the_revision_and_needs_a_cas_table() {
     }
     let error = client.put(address("k"), "a").above_revision(Revision::new(1)).send().await.unwrap_err();
     assert!(error.to_string().contains(".cas"), "{error}");
+}
+
+/// Sends a write with a deadline, and asserts that it has named that time on a clock that is `ahead_ms` ahead.
+async fn assert_sends_deadline(cluster: &FakeCluster, client: &Client, ahead_ms: u64) {
+    const TIMEOUT_MS: u64 = 5_000;
+    let store = client.model_store();
+    let earliest = wall_clock_now().as_millis() + ahead_ms + TIMEOUT_MS;
+    let deadline = Some(store.instant().after(Duration::from_millis(TIMEOUT_MS)));
+    let request = UpdateRequest::new(item(), WriteId::new(1), Condition::None, Change::Delete);
+    store.send_update(&UpdateRequest { deadline, ..request }, Attempt::First).await.unwrap();
+    let latest = wall_clock_now().as_millis() + ahead_ms + TIMEOUT_MS + 1_200;
+    let sent = cluster.take_requests(Kind::Update)[0].receiver_deadline.expect("the write has a deadline");
+    assert!((earliest..latest).contains(&sent.as_millis()), "{sent:?} is not in {earliest}..{latest}");
+}
+
+#[tokio::test]
+async fn i51_deadline_of_a_write_is_on_the_clock_that_an_earlier_read_has_sampled() {
+    const AHEAD_MS: u64 = 240_000;
+    let (cluster, client) = start_connected().await;
+    cluster.clock_offset.store(AHEAD_MS.cast_signed(), Ordering::Relaxed);
+    let map = client.0.map();
+    let partition = map.partition_of(&item());
+    let get = GetRequest { address: item(), consistency: Consistency::strict(0) };
+    let timeout = Duration::from_secs(30);
+    for (_, node) in map.owners(partition) {
+        let connection = node.connection(partition).unwrap();
+        connection.call(Kind::Get, map.layout_id(), &get, timeout, Instant::now() + timeout).await.unwrap();
+    }
+    assert_sends_deadline(&cluster, &client, AHEAD_MS).await;
+    client.put(item(), "a").send().await.unwrap();
+    assert_eq!(cluster.take_requests(Kind::Update)[0].receiver_deadline, None);
+}
+
+#[tokio::test]
+async fn i51_deadline_of_a_first_request_is_on_the_clock_of_the_cluster() {
+    let cluster = FakeCluster::start().await;
+    for node in &cluster.nodes {
+        node.has_latest_formats.store(true, Ordering::Relaxed);
+    }
+    assert_sends_deadline(&cluster, &cluster.client().await, 0).await;
 }

@@ -294,7 +294,8 @@ impl Dispatcher {
             Some(Kind::Ping) => {
                 let pong = cx.env().response_header(Kind::Pong, frame.header.correlation);
                 let pong = if cx.env().has_backlog(cx.now().instant) { pong.with_backlog() } else { pong };
-                cx.env_mut().reply(source, Frame::new(pong, Bytes::new()).to_bytes());
+                let body = cx.env().pong_body(cx.now(), &frame.body);
+                cx.env_mut().reply(source, Frame::new(pong, body).to_bytes());
                 Ok(())
             }
             Some(Kind::Peek | Kind::Prepare | Kind::Accept) => self.acceptor.handle_request(cx, source, &frame),

@@ -80,12 +80,17 @@ fn put_has_preserved_time(mut rest: &[u8]) -> Option<bool> {
 fn update_has_restore_field(mut rest: &[u8]) -> Option<bool> {
     const CONDITION_REVISION: u8 = 3;
     const CONDITION_GUESSED_REVISION: u8 = 4;
+    const CONDITION_BIT_DEADLINE: u8 = 0x80;
     const CHANGE_PUT: u8 = 0;
     const CHANGE_ADD: u8 = 2;
     const CHANGE_FREEING_PUT: u8 = 4;
     skip_write_prefix(&mut rest)?;
     let _checksum = rest.try_get_u64().ok()?;
-    let operands = match rest.try_get_u8().ok()? {
+    let condition = rest.try_get_u8().ok()?;
+    if condition & CONDITION_BIT_DEADLINE != 0 {
+        let _deadline = rest.try_get_u64().ok()?;
+    }
+    let operands = match condition & !CONDITION_BIT_DEADLINE {
         CONDITION_REVISION => 1,
         CONDITION_GUESSED_REVISION => 2,
         _ => 0,

@@ -225,7 +225,7 @@ fn decoded_access(kind: Kind, body: Bytes) -> Option<(Bytes, AccessLevel)> {
         Kind::Update => {
             let update = UpdateRequest::decode(body).ok()?;
             let has_time = matches!(update.change, Change::Put { preserved_time: Some(_), .. });
-            (update.address, write(has_time || update.revision_floor.is_some() || update.receiver_deadline.is_some()))
+            (update.address, write(has_time || update.revision_floor.is_some()))
         }
         Kind::Scan | Kind::EmptyPartitions => return Some((ScanRequest::decode(body).ok()?.table, Read)),
         Kind::Changes => return Some((ChangesRequest::decode(body).ok()?.table.as_bytes().clone(), Read)),
@@ -269,6 +269,8 @@ fn sample_bodies() -> Vec<Bytes> {
             let change = Change::Put { value: put.value.clone(), expires_at, preserved_time };
             let update = UpdateRequest::new(address(), write_id, condition, change);
             bodies.push(update.to_body());
+            let receiver_deadline = Some(crate::types::WallTime::from_millis(1 << 40));
+            bodies.push(UpdateRequest { receiver_deadline, ..update.clone() }.to_body());
             bodies.push(UpdateRequest { guessed_checksum: Some(2), ..update }.to_body());
         }
     }

@@ -74,8 +74,8 @@ pub struct UpdateRequest {
     /// The time on the sender's monotonic clock after which no attempt may be proposed. It is not sent: the sender's
     /// store limits the time budget of each attempt by it.
     pub deadline: Option<Instant>,
-    /// The end of the time budget on the receiver's wall clock. A forwarding node sets it, so that the time on the
-    /// network counts: I51 (late writes are not proposed).
+    /// The end of the time budget on the receiver's wall clock. A client or a forwarding node sets it, so that the
+    /// time on the network counts: I51 (late writes are not proposed).
     pub receiver_deadline: Option<WallTime>,
 }
 

@@ -21,12 +21,15 @@
 //! must count too: I51 (late writes are not proposed). The forwarding node adds its deadline, converted to the
 //! receiver's wall clock with its latest sample of that clock. The receiver shortens the budget accordingly.
 //!
+//! The Rust client does the same for the writes that have a deadline. It samples the clock with its pings.
+//!
 //! # Limitations
 //!
 //! For any other request, the time on the network and in QUIC's buffers is not counted.
 
 use core::time::Duration;
 
+use bytes::Bytes;
 use quorate_protocol::formats::GatedFix;
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
 use quorate_protocol::types::{Instant, WallTime};
@@ -87,6 +90,15 @@ impl ShardEnv {
             return None;
         }
         self.clock_samples.member_time(self.view.node_of(peer)?, deadline)
+    }
+
+    /// Returns the body of the reply to a ping. A client's ping has the time at which it was sent. The reply repeats
+    /// that and adds the wall clock, but only if the node accepts a `receiver_deadline`.
+    pub(crate) fn pong_body(&self, now: Now, ping: &[u8]) -> Bytes {
+        if ping.len() != size_of::<u64>() || !self.view.formats.enables(GatedFix::ForwardedDeadline) {
+            return Bytes::new();
+        }
+        [ping, &now.wall_time.as_millis().to_be_bytes()].concat().into()
     }
 
     /// Moves the `receiver_deadline` of a request into its time budget. Refuses the request and returns `None` if that

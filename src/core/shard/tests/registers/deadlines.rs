@@ -70,3 +70,17 @@ fn forwarded_write_has_no_deadline_until_its_format_level_is_enabled() {
         assert_eq!(update.receiver_deadline.is_some(), has_deadline);
     }
 }
+
+#[test]
+fn pong_has_the_clock_only_for_a_client_and_once_its_format_level_is_enabled() {
+    for (level, is_enabled) in [(FormatLevel::OLDEST, false), (FormatLevel::LATEST, true)] {
+        let mut s = Scenario::new(three_owners_of(4));
+        Arc::make_mut(&mut s.cluster.views[0]).formats = ClusterFormats::at(level);
+        s.cluster.restart(0);
+        let now = crate::Now { wall_time: WallTime::from_millis(0x0102), ..s.cluster.now };
+        let env = &s.cluster.nodes[0].shard.as_ref().unwrap().env;
+        let expected: &[u8] = if is_enabled { b"sentsent\0\0\0\0\0\0\x01\x02" } else { b"" };
+        assert_eq!(env.pong_body(now, b"sentsent"), expected);
+        assert!(env.pong_body(now, b"").is_empty());
+    }
+}
