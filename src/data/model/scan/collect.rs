@@ -6,7 +6,7 @@ use quorate_protocol::types::{Address, TableName, end_of_prefix};
 use quorate_protocol::wire::GetReply;
 
 use super::{After, Position, ScanError, ScanItem, ScanRow, TableScan};
-use crate::row::{Cell, column_len};
+use crate::row::{Cell, Timestamp, column_len};
 
 /// The kind of entries that a page has.
 #[derive(Debug)]
@@ -44,10 +44,24 @@ struct OpenColumn {
     sort_prefix: Bytes,
     /// The number of its cells on earlier pages.
     earlier: u16,
-    /// The number of its cells with a timestamp in their sort key, including those on earlier pages.
+    /// The number of its cells on earlier pages, plus those on this one that have a timestamp in their sort key.
     seen: u16,
     /// The index of its first cell in the last row.
     first_cell: usize,
+}
+
+/// A cell without a timestamp in the column at which a page ends. The later pages cannot see it, so this one must find
+/// out whether it is among the newest versions.
+#[derive(Debug)]
+pub(super) struct UnrankedCell {
+    pub(super) key: Bytes,
+    /// The sort key after which the rest of the column starts.
+    pub(super) after: Bytes,
+    /// The exclusive upper bound of the column's sort keys.
+    pub(super) until: Bytes,
+    pub(super) time: Timestamp,
+    /// The number of newer cells in the rest of the column that displace the cell.
+    pub(super) room: u16,
 }
 
 /// Returns the total size of the values of `item`.
@@ -188,14 +202,40 @@ impl Collector {
         cells.truncate(column.first_cell + usize::from(versions - column.earlier));
     }
 
-    /// Ends a page that is not the last, and returns its cursor. Leaves an incomplete row to the next page, unless this
-    /// page began with it.
-    pub(super) fn finish(&mut self, table: &TableName) -> Result<KeysCursor, ScanError> {
+    /// Ends a page that is not the last. Leaves an incomplete row to the next page, unless this page began with it.
+    /// Returns the cell that the caller must [rank](Self::rank), if there is one.
+    pub(super) fn end(&mut self) -> Option<UnrankedCell> {
         if self.is_in_last_row() && self.row_start != self.start {
             self.rows.pop();
             self.position = self.row_start.take();
             self.column = self.resumed_column.take();
         }
+        let Content::Rows { versions, .. } = self.content else { return None };
+        let Position { key, after: After::Item(after) } = self.position.clone()? else { return None };
+        let column = self.column.as_ref().filter(|open| open.key == key && after.starts_with(&open.sort_prefix))?;
+        let cells = &self.rows.last().filter(|row| row.key == key)?.cells;
+        let time = cells.iter().rfind(|cell| cell.sort == column.sort_prefix)?.time;
+        let room = versions.checked_sub(column.seen).filter(|room| *room > 0)?;
+        Some(UnrankedCell { key, after, until: end_of_prefix(&column.sort_prefix), time, room })
+    }
+
+    /// Removes the [`UnrankedCell`] if it is displaced, and otherwise counts it as one of its column's versions.
+    pub(super) fn rank(&mut self, is_displaced: bool) {
+        let column = self.column.as_mut().expect("the cell is in the open column");
+        if is_displaced {
+            self.rows
+                .last_mut()
+                .expect("the cell is in the last row")
+                .cells
+                .retain(|cell| cell.sort != column.sort_prefix);
+            self.rows.pop_if(|row| row.cells.is_empty());
+        } else {
+            column.seen += 1;
+        }
+    }
+
+    /// Returns the cursor of a page that has [ended](Self::end).
+    pub(super) fn take_cursor(&mut self, table: &TableName) -> Result<KeysCursor, ScanError> {
         let Position { key, after } = self.position.take().expect("a page ends only after it has advanced");
         let address = |sort| Address::new(table.as_bytes().clone(), key.clone(), sort).or(Err(ScanError::InvalidReply));
         let After::Item(sort) = after else { return address(Bytes::new()).map(KeysCursor::after) };

@@ -24,12 +24,12 @@ use bytes::Bytes;
 use quorate_protocol::replica::KeysCursor;
 use quorate_protocol::types::limits::KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, Consistency, TableKindError, TableName, end_of_prefix};
-use quorate_protocol::wire::{Failure, FailureCode, GetReply, RANGE_BYTES_MAX, RANGE_ITEMS_MAX};
+use quorate_protocol::wire::{Failure, FailureCode, GetReply, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeRequest};
 
-use self::collect::{Collector, Content};
+use self::collect::{Collector, Content, UnrankedCell};
 pub use self::listed::fetch_pages;
 use self::merge::PageReader;
-use crate::item_store::ScanStore;
+use crate::item_store::{ScanStore, read_page};
 use crate::row::{Cell, CellError, CellSelection, VERSIONS_MAX};
 
 /// The maximum number of keys, items or rows in a page.
@@ -237,8 +237,44 @@ impl TableScan {
             None => reader.read_listed().await?,
         };
         let mut page = reader.page;
-        let next = if is_last { None } else { Some(page.finish(&self.table)?) };
-        Ok((page, next))
+        if is_last {
+            return Ok((page, None));
+        }
+        if let Some(cell) = page.end() {
+            page.rank(Box::pin(self.is_displaced(store, cell)).await?);
+        }
+        let next = page.take_cursor(&self.table)?;
+        Ok((page, Some(next)))
+    }
+
+    /// Returns whether the rest of the column has enough newer cells to displace `cell`. Reads no values.
+    async fn is_displaced<S>(&self, store: &S, cell: UnrankedCell) -> Result<bool, S::Error>
+    where
+        S: ScanStore<Error: From<ScanError>>,
+    {
+        let UnrankedCell { key, mut after, until, time, room } = cell;
+        let mut newer = 0;
+        loop {
+            let first =
+                Address::new(self.table.as_bytes().clone(), key.clone(), after).or(Err(ScanError::InvalidReply))?;
+            let request = RangeRequest {
+                after_first: true,
+                until: until.clone(),
+                without_values: true,
+                limit: room.min(RANGE_ITEMS_MAX),
+                consistency: self.consistency,
+                ..RangeRequest::from(first)
+            };
+            let page = read_page(store, request).await?;
+            for found in page.items.iter().flat_map(|(sort, item)| Cell::read(sort, &item.versions)) {
+                newer += u16::from(found.time > time);
+                if found.time <= time || newer == room {
+                    return Ok(newer == room);
+                }
+            }
+            let Some(last) = page.last_key else { return Ok(false) };
+            after = last;
+        }
     }
 
     /// Returns the smallest key that the prefix and `from` allow.

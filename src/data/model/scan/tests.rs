@@ -455,6 +455,23 @@ fn old_cell_without_a_timestamp_does_not_hide_a_newer_one() {
     assert_eq!(rows.iter().flat_map(|row| &row.cells).map(|cell| &cell.value).collect::<Vec<_>>(), ["new"]);
 }
 
+/// The cell without a timestamp is the oldest, and the column is split after each of its cells.
+#[test]
+fn cell_without_a_timestamp_counts_as_a_version_across_pages() {
+    let cell = |time, value| (("k".into(), cell_sort("f", "x".into(), time)), live(value));
+    let cells = [cell(0, "0"), cell(5, "5"), cell(4, "4"), cell(3, "3")];
+    for (name, rows_max) in [("t~1", 1), ("t~1", 9), ("t", 9)] {
+        let store = FakeStore::new(&table(name), cells.clone(), rows_max);
+        for versions in 1..=5 {
+            let scan = TableScan { bytes: 1, ..TableScan::new(table(name)) };
+            let rows = read_all(scan, |scan| run(scan.rows(&store, &CellSelection::Row, versions)));
+            let found: BTreeSet<_> = rows.into_iter().flat_map(|row| row.cells).map(|cell| cell.value).collect();
+            let newest = ["5", "4", "3", "0"].into_iter().take(versions.into()).map(Bytes::from);
+            assert_eq!(found, newest.collect(), "{name} {rows_max} {versions}");
+        }
+    }
+}
+
 #[test]
 fn invalid_bounds_limits_and_cursors_are_refused() {
     let ordered = || TableScan::new(table("t~4"));
