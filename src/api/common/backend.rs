@@ -64,6 +64,16 @@ pub trait Backend: Debug + Send + Sync {
     /// a cluster of one, it is the local time.
     fn agreed_time(&self) -> Option<WallTime>;
 
+    /// Returns the time from which a lifetime counts. No single wrong clock makes it early, once another is known.
+    fn start_time(&self) -> WallTime {
+        self.now()
+    }
+
+    /// Returns the earliest time with which any member stamps a write now, as far as their clocks are known.
+    fn earliest_time(&self) -> WallTime {
+        self.now()
+    }
+
     /// Reads the monotonic clock.
     fn instant(&self) -> Instant;
 
