@@ -305,9 +305,11 @@ impl ClusterMap {
         }
     }
 
-    /// Returns whether an owner that the request has not tried may still become reachable without a new attempt.
-    pub(crate) fn awaits_owner(&self, partition: PartitionId, tried: &TriedNodes) -> bool {
+    /// Returns whether a node in `scope` that the request has not tried may still complete its first handshake.
+    pub(crate) fn awaits_node(&self, partition: PartitionId, tried: &TriedNodes, scope: NodeScope) -> bool {
+        let mut others = self.fallbacks(partition).filter(|node| !tried.others.contains(&node.id)).take(CONNECTING_MAX);
         self.owners(partition).any(|(slot, node)| !tried.owners.contains(slot) && node.may_connect(partition))
+            || scope == NodeScope::AnyNode && others.any(|node| node.may_connect(partition))
     }
 
     /// Measures the latency of the owners of `partition`, and connects to them if necessary.

@@ -429,7 +429,9 @@ impl<'a> RetryingRequest<'a> {
                 now + BACKOFF_MAX
             }
             // The owner that has failed may be cut off, while a new client is still connecting to the healthy ones.
-            NodeChoice::Exhausted if self.failed_owners > 0 && map.awaits_owner(partition, &self.tried) => {
+            NodeChoice::Exhausted
+                if self.failed_owners > 0 && map.awaits_node(partition, &self.tried, self.scope(map)) =>
+            {
                 now + CONNECT_GRACE
             }
             NodeChoice::Exhausted => {
