@@ -39,15 +39,16 @@
 //!
 //! - The first attempt was stored but never acknowledged, has been replaced, and has left the recent-writes logs. They
 //!   keep at most 15 minutes and 11,000 writes per partition, as memory allows, and do not move with it.
-//! - The write's receipt has been purged or evicted, and its ID has no recent time. A purge also ends the protection of
-//!   an ID that Quorate generated, because all IDs of an import have the time of its start.
+//! - The write's receipt is gone, and the attempt is a repeat or its ID has no recent time. Every attempt with a
+//!   caller's own ID counts as a repeat, and that ID may be that of an old event which was never written. An ID that
+//!   Quorate generated survives an eviction, but not a purge, because all IDs of an import have the time of its start.
 
 use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use quorate_protocol::types::{Hlc, WriteId};
 use quorate_protocol::version::{CausalContext, Dot, OriginKind, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
 
-use super::operation::{Operation, PutStage};
+use super::operation::{Operation, PutStage, PutState};
 use super::replicate::Replicator;
 use super::write::{add_receipt, covers_context, live_version_count, reply_token};
 use crate::env::{InjectedBug, Ticket};
@@ -95,16 +96,15 @@ pub(super) fn try_handle_retry(
         WriteIdStatus::Unused => return false,
         WriteIdStatus::Retry(dot) => (dot, put.fingerprint()),
         WriteIdStatus::PatchRetry(dot, fingerprint) => (dot, fingerprint),
-        WriteIdStatus::Forgotten if !put.is_repeat && write_id.is_uuid_v7() => {
+        WriteIdStatus::Forgotten if write_id.is_uuid_v7() => {
             let message = format!("write ID {write_id} is too old to rule out a duplicate; check the client's clock");
             replicator.reject(cx, id, &Failure::new(FailureCode::NotApplied, message));
             return true;
         }
         WriteIdStatus::Forgotten => {
             let message = format!(
-                "cannot determine whether write ID {write_id} was already applied: the ID is older than purge_after, \
-                 or than the item's {RECEIPTS_MAX} newest retried writes; read the item before writing again, and \
-                 check the client's clock"
+                "cannot determine whether write ID {write_id} was already applied: the ID is older than the item's \
+                 {RECEIPTS_MAX} newest retried writes; read the item before writing again, and check the client's clock"
             );
             replicator.reject(cx, id, &Failure::new(FailureCode::OutcomeUnknown, message));
             return true;
@@ -166,7 +166,7 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     let reported = put.stage.reads().into_iter().flat_map(|reads| &reads.prior_writes);
     let logged = cx.logged_writes(operation.item_ref(), write_id).chain(reported.copied());
     let prior_writes: Vec<_> = versions.chain(receipts).chain(logged.filter(|(dot, _)| item.knows(*dot))).collect();
-    if prior_writes.is_empty() && may_have_lost_receipt(cx, item, write_id) {
+    if prior_writes.is_empty() && may_have_lost_receipt(cx, item, put) {
         return WriteIdStatus::Forgotten;
     }
     if put.request.mode == WriteMode::Patch && !prior_writes.is_empty() {
@@ -184,9 +184,10 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     classify_write_id(&prior_writes, put.fingerprint(), &put.context, has_nothing_to_replace)
 }
 
-/// Returns whether `item` may have evicted or purged a receipt of `write_id`.
-fn may_have_lost_receipt(cx: &ShardContext<'_>, item: &Siblings, write_id: WriteId) -> bool {
-    if !write_id.is_uuid_v7() {
+/// Returns whether `item` may have evicted or purged a receipt of `put`.
+fn may_have_lost_receipt(cx: &ShardContext<'_>, item: &Siblings, put: &PutState) -> bool {
+    let write_id = put.request.write_id;
+    if !write_id.is_uuid_v7() || put.is_repeat {
         return item.receipts().may_have_evicted(write_id);
     }
     if cx.env().has_bug(InjectedBug::ApplyForgottenUuid) {

@@ -634,7 +634,9 @@ impl ForwardedRequest {
     /// Returns the error for the client, which must not rule out a write while one of its attempts is open: I18
     /// (conditional writes are exactly-once).
     pub(super) fn final_failure(&self, failure: Failure) -> Failure {
-        if self.open_attempts.is_empty() || failure.code.may_have_applied() {
+        // The receipt of a touch that has found no value ends the other attempts.
+        let has_receipt = failure.code == FailureCode::Conflict && !failure.stored.is_empty();
+        if self.open_attempts.is_empty() || failure.code.may_have_applied() || has_receipt {
             return failure;
         }
         Failure::new(FailureCode::TimedOut, format!("{failure}; an owner that did not reply may still apply the write"))

@@ -333,11 +333,10 @@ fn i3_uuid_whose_receipt_is_gone_does_not_undo_a_delete() {
         }
         super::retries::clear_recent_writes(&mut cluster);
         cluster.inject_bug(bug);
-        let responses = [cluster.put(1, &retried), cluster.repeat(1, &retried)];
+        let response = cluster.put(1, &retried);
         assert_values(&mut cluster, &k, if bug.is_some() { &["retried"] } else { &[] });
         if bug.is_none() {
-            let codes = responses.map(|response| response.unwrap_failure().code);
-            assert_eq!(codes, [FailureCode::NotApplied, FailureCode::OutcomeUnknown]);
+            assert_eq!(response.unwrap_failure().code, FailureCode::NotApplied);
         }
     }
 }
@@ -353,6 +352,8 @@ fn uuid_from_before_the_horizon_is_accepted_or_can_be_replaced_at_any_node() {
     for at in 0..5 {
         assert_eq!(cluster.put(at, &slow).unwrap_failure().code, FailureCode::NotApplied);
     }
+    // A caller's own ID counts as a repeat, and may be that of an old event.
+    cluster.repeat(0, &slow).unwrap_put();
 }
 
 /// The clock of n3 is two minutes ahead, and its link fails between its pre-read and the replication of the attempt.
