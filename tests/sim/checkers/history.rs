@@ -200,6 +200,11 @@ impl ItemHistory {
         let observed = &mut self.versions[self.index_by_dot[&version.dot]];
         // A touch that finds a kept expiry passed leaves it as it is, and ranks it above itself.
         let is_confirmed = observed.keeps_expiry
+            && version
+                .lifetime
+                .expires_at
+                .time()
+                .is_some_and(|end| Hlc::at(end) < version.lifetime.touched_at.max(*cuts.end()))
             && state.last_touch().is_some_and(|last| version.lifetime.touched_at > last.stamp)
             && observed.expiries().any(|(_, expiry)| expiry == version.lifetime.expires_at);
         if !observed.touches.insert((version.lifetime.touched_at, version.lifetime.expires_at)) || is_confirmed {

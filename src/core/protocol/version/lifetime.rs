@@ -17,6 +17,10 @@ use super::join_bug::{JoinBug, has_bug};
 use super::{Dot, Siblings, Version};
 use crate::types::{Expiry, Hlc, WallTime};
 
+/// The time after an expiry for which a touch that has extended it may still be on its way, in milliseconds. It is the
+/// default timeout of a request. A second touch must not confirm such an expiry, which would cancel the first.
+const CONCURRENT_TOUCH_MS: u64 = 2_000;
+
 /// The expiry of a version, with the timestamps that order its changes. By default, a version never expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Lifetime {
@@ -155,7 +159,8 @@ impl Siblings {
         if has_bug(JoinBug::TouchRevivesExpired) {
             return;
         }
-        let is_expired = |version: &&mut Version| version.lifetime.kept_since.is_some() && !version.is_live(now);
+        let cutoff = WallTime::from_millis(now.as_millis().saturating_sub(CONCURRENT_TOUCH_MS));
+        let is_expired = |version: &&mut Version| version.lifetime.kept_since.is_some() && !version.is_live(cutoff);
         for version in self.versions.iter_mut().filter(is_expired) {
             version.lifetime.touched_at = stamp.tick(WallTime::default());
         }

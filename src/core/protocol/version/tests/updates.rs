@@ -86,10 +86,10 @@ fn i48_update_keeps_the_expiry_of_a_longer_sibling_that_the_touch_missed() {
 fn i48_touch_does_not_revive_an_updated_sibling_that_has_expired() {
     let expired = updated(&put(&Siblings::default(), 1, 100), 2);
     let live_after_touches = || {
-        let mut item = joined(&expired, &put(&Siblings::default(), 3, 500), KeepSiblings);
-        item.touch(at(200), at(200), expiry(600)).unwrap();
-        item.touch(at(200), at(200), expiry(700)).unwrap();
-        joined(&expired, &item, KeepSiblings).visible(at(200)).live.len()
+        let mut item = joined(&expired, &put(&Siblings::default(), 3, 5_000), KeepSiblings);
+        item.touch(at(3_000), at(3_000), expiry(6_000)).unwrap();
+        item.touch(at(3_000), at(3_000), expiry(7_000)).unwrap();
+        joined(&expired, &item, KeepSiblings).visible(at(3_000)).live.len()
     };
     assert_eq!(live_after_touches(), 1);
     #[cfg(feature = "fault-injection")]
@@ -98,6 +98,15 @@ fn i48_touch_does_not_revive_an_updated_sibling_that_has_expired() {
         assert_eq!(live_after_touches(), 2);
         JoinBug::inject(None);
     }
+}
+
+#[test]
+fn i48_touch_just_after_an_expiry_does_not_cancel_a_touch_just_before_it() {
+    let expiring = updated(&put(&Siblings::default(), 1, 100), 2);
+    let [mut early, mut late] = [(); 2].map(|()| joined(&expiring, &put(&Siblings::default(), 3, 500), KeepSiblings));
+    early.touch(at(99), at(99), expiry(600)).unwrap();
+    late.touch(at(101), at(101), expiry(600)).unwrap();
+    assert_eq!(joined(&early, &late, KeepSiblings).visible(at(200)).live.len(), 2);
 }
 
 #[test]
