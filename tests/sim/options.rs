@@ -549,9 +549,9 @@ impl SimOptions {
     /// Derives the options of a run from `seed`, and applies `overrides`.
     #[must_use]
     pub fn generate(seed: u64, overrides: &Overrides) -> Self {
-        let mut rng = SimRng::new(seed, "late writes");
-        if *overrides == (Overrides { trace: overrides.trace, ..Overrides::default() }) && rng.chance(20_000) {
-            let overrides = Overrides { bug: Some(rng.pick(&LATE_WRITE_SCENARIOS)), ..*overrides };
+        if *overrides == (Overrides { trace: overrides.trace, ..Overrides::default() }) && seed % 50 == 49 {
+            let bug = SimRng::new(seed, "late writes").pick(&LATE_WRITE_SCENARIOS);
+            let overrides = Overrides { bug: Some(bug), ..*overrides };
             let mut options = Self::generate(seed, &overrides);
             crate::scenarios::apply_scenario(&mut options, &overrides);
             return Self { bug: None, ..options };
