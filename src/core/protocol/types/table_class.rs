@@ -119,6 +119,12 @@ impl TableClass {
         if self.owner == TableOwner::ObjectStore { configured * OBJECT_RECEIPT_FACTOR } else { configured }
     }
 
+    /// Returns whether data is deleted by the time in a revision, as by lifecycle rules and the GC of uploads.
+    #[must_use]
+    pub fn ages_by_revision(self) -> bool {
+        self.owner == TableOwner::ObjectStore
+    }
+
     /// Returns whether the table has a change feed.
     #[must_use]
     pub fn is_watchable(self) -> bool {

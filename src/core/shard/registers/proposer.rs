@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use quorate_protocol::register::{Ballot, CALLERS_MAX, CallerReceipts, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::{ItemKey, decode_verified};
-use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableClass, TableOwner, backoff};
+use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableClass, backoff};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -441,9 +441,8 @@ impl Proposer {
     /// Applies expiry and the batch to `base`, and returns the resulting state.
     fn evaluate(&mut self, cx: &ShardContext<'_>, base: &Siblings) -> Result<RegisterState, Failure> {
         let env = cx.env();
-        // Lifecycle rules and the GC of uploads delete by the time in a revision.
         if env.is_clock_undecided(cx.now())
-            && TableOwner::of(self.address.table().as_bytes()) == TableOwner::ObjectStore
+            && TableClass::of(self.address.table().as_bytes()).ages_by_revision()
             && self.batch.iter().any(|request| matches!(request.verb(), Verb::Put))
         {
             return Err(cannot_coordinate(

@@ -43,8 +43,8 @@
 //!   caller's own ID counts as a repeat, and that ID may be that of an old event which was never written. An ID that
 //!   Quorate generated survives an eviction, but not a purge, because all IDs of an import have the time of its start.
 
+use quorate_protocol::types::Hlc;
 use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
-use quorate_protocol::types::{Hlc, WriteId};
 use quorate_protocol::version::{CausalContext, Dot, OriginKind, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
 
