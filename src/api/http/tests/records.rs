@@ -74,7 +74,8 @@ fn update_reads_again_if_a_strict_table_refuses_its_sibling() {
     server.send(&patch(&json!({"set": {"bread": "2"}}))).assert_status(200);
     server.backend.script(ScriptedReply::FailTwice(FailureCode::QuorumNotMet, FailureCode::Conflict));
     assert_eq!(server.send(&patch(&json!({"set": {"bread": "3"}}))).assert_status(200).json()["versions"], 1);
-    assert_eq!(server.backend.last_request().strictness, Strictness::Strict);
+    // Owners that are full still answer reads, and the write must continue without them.
+    assert_eq!(server.backend.last_request().strictness, Strictness::Sloppy);
 }
 
 #[test]

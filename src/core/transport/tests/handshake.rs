@@ -81,12 +81,12 @@ async fn hello_that_contradicts_the_certificate_is_rejected() {
 #[tokio::test]
 async fn disjoint_version_ranges_are_rejected() {
     let (fixture, server) = serve(echo);
-    let newer = Hello { version_min: 11, version_max: 12, ..hello(Some(PEER)) };
+    let newer = Hello { version_min: 12, version_max: 13, ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &newer).await;
     assert_both_report(
         &server,
         result,
-        "no common protocol version: the peer supports 11 to 12, this process 10 to 10",
+        "no common protocol version: the peer supports 12 to 13, this process 10 to 11",
     )
     .await;
 }
@@ -99,7 +99,7 @@ const HELLOS_OF_0_4_0: [&str; 2] = [
     "0000003e0701000000000000000000000000000000000000000000000000000000000000080901dcfe92dfb38287dae2e6a9fbda93f08d\
      bad2010000000000000000",
 ];
-const REMEDY: &str = "the peer supports 8 to 9, this process 10 to 10; upgrade the older one, as \"Versions and \
+const REMEDY: &str = "the peer supports 8 to 9, this process 10 to 11; upgrade the older one, as \"Versions and \
                       upgrades\" in the manual describes";
 
 fn from_hex(text: &str) -> Bytes {
