@@ -121,6 +121,7 @@ pub(crate) enum NodeChoice {
 }
 
 /// A connected node to which a request can be sent.
+#[derive(Clone)]
 pub(crate) struct Candidate {
     /// The node's position in the replica list of the request's partition, or `None` if the node is not a replica.
     pub(crate) slot: Option<usize>,

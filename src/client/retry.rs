@@ -98,6 +98,12 @@ pub(crate) struct RetryingRequest<'a> {
     /// The number of owners of the partition that have replied with an error. If there is one, the request fails once
     /// all nodes in its [scope](Self::scope) have been tried.
     failed_owners: usize,
+    /// The first owner that has missed its quorum. It gets a second attempt before a node that is less likely to help.
+    ///
+    /// At the start of an outage, a sloppy request waits for probes, and its share of the timeout can end first. The
+    /// second attempt finds their results.
+    repeatable_owner: Option<Candidate>,
+    has_repeated_owner: bool,
     /// The shortest retry-after delay that an overloaded node returned in the current round of retries.
     retry_after: Option<Duration>,
 }
@@ -140,6 +146,8 @@ impl<'a> RetryingRequest<'a> {
             last_failure: None,
             best_error: None,
             failed_owners: 0,
+            repeatable_owner: None,
+            has_repeated_owner: false,
             retry_after: None,
         }
     }
@@ -172,6 +180,12 @@ impl<'a> RetryingRequest<'a> {
                 let partition = self.partition;
                 match map.pick(partition, &self.tried, self.scope(&map)) {
                     NodeChoice::Ready(candidate) => {
+                        let is_doubtful = candidate.slot.is_none() || candidate.connection.is_suspect();
+                        let repeated = self.repeatable_owner.take_if(|_| is_doubtful);
+                        // That owner counts again if it fails again.
+                        self.failed_owners -= usize::from(repeated.is_some());
+                        self.has_repeated_owner |= repeated.is_some();
+                        let candidate = repeated.unwrap_or(candidate);
                         self.start_attempt(&map, candidate, body).await?;
                         continue;
                     }
@@ -385,10 +399,15 @@ impl<'a> RetryingRequest<'a> {
                 let persists = self.request_kind.kind == Kind::Scan
                     || self.request_kind.kind == Kind::Update && code != FailureCode::DiskFull;
                 let is_final = is_definitive && !persists || code == FailureCode::Unsupported;
-                self.failed_owners += usize::from(is_final && candidate.slot.is_some());
+                let is_owner_failed = is_final && candidate.slot.is_some();
+                self.failed_owners += usize::from(is_owner_failed);
+                if is_owner_failed && code == FailureCode::QuorumNotMet && !self.has_repeated_owner {
+                    self.repeatable_owner.get_or_insert_with(|| candidate.clone());
+                }
                 if code == FailureCode::Stale && self.refresh_layout().await {
                     // The new layout may have different owners, or the same owners in different slots.
                     self.tried = TriedNodes::default();
+                    self.repeatable_owner = None;
                 }
             }
             CallError::Malformed(source) => self.record_bad_reply(candidate, RetryableFailure::Malformed(source)),

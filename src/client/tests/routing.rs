@@ -87,6 +87,20 @@ async fn non_owner_is_tried_while_most_owners_have_not_replied() {
     client.get(item).send().await.unwrap();
 }
 
+/// Regression test: at the start of a network partition, the only reachable owner ran out of its share of the timeout
+/// while it probed the others. The rest was spent by a non-owner, which waited for those owners too.
+#[tokio::test]
+async fn only_reachable_owner_gets_a_second_attempt_before_a_non_owner() {
+    let (cluster, client) = five_nodes().await;
+    let item = address("item");
+    let owners = cluster.owners(&item);
+    owners[0].set_behavior(Behavior::RejectsNext(FailureCode::QuorumNotMet));
+    owners[1..].iter().for_each(|owner| owner.stop());
+    cluster.non_owners(&item).iter().for_each(|other| other.set_behavior(Behavior::Rejects(FailureCode::BadInput)));
+    client.put(item, "x").send().await.unwrap();
+    assert_eq!(contacted_nodes(&cluster, Kind::Put), [owners[0].id; 2]);
+}
+
 /// Another non-owner may be able to reach more replicas, so only an owner's error is final.
 #[tokio::test]
 async fn next_node_is_tried_after_a_non_owner_fails() {
