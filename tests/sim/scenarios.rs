@@ -43,7 +43,9 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             with_faults(options, &[Fault::RestoreBackup, Fault::CloneDisk, Fault::Partition], Durability::Os);
         }
         // A reconnect is noticed without gossip, so use faults that can leave the links up.
+        // A third node would tell the two about each other.
         SimBug::NeverProbeUnreachable => {
+            with_two_nodes(options);
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 2_000);
         }
@@ -425,6 +427,7 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         InjectedBug::StampBelowPreRead => {
             with_http_clients(options, &[], 3);
             add_clients(options);
+            with_two_nodes(options);
             options.nemesis.clock_skew_ms_max = 5_000;
             let models = &mut options.load.models;
             (models.models, models.clients, models.removals) = (vec![Model::Record], 4, 700_000);
@@ -450,6 +453,7 @@ fn touch_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         // A value has expired for the coordinator of its delete, but not for that of a touch.
         InjectedBug::DeleteSkipsExpired => {
             with_touches(options);
+            with_two_nodes(options);
             options.nemesis.clock_skew_ms_max = 1_000;
             options.load.overwrite = 1_000_000;
         }
@@ -521,6 +525,16 @@ fn with_deleted_records(options: &mut SimOptions) {
     options.load.models.removals = 700_000;
     options.load.models.expiring = 0;
     options.load.models.short_lived = 0;
+}
+
+/// Configures a cluster of two, in which no majority corrects a wrong clock.
+fn with_two_nodes(options: &mut SimOptions) {
+    options.nodes = 2;
+    options.initial_nodes = 2;
+    options.shards = vec![1; 2];
+    options.n = 2;
+    options.r = 2;
+    options.w = 2;
 }
 
 /// Configures three nodes with correct clocks that miss many touches of short-lived values.

@@ -138,6 +138,15 @@ impl Siblings {
         self.last_touch.as_deref().copied()
     }
 
+    /// Returns whether a join with `other` would leave the last touch unchanged.
+    pub(super) fn has_last_touch_of(&self, other: &Self) -> bool {
+        #[cfg(feature = "fault-injection")]
+        if has_bug(JoinBug::KnownDotHidesTouch) {
+            return true;
+        }
+        other.last_touch().map(LastTouch::rank) <= self.last_touch().map(LastTouch::rank)
+    }
+
     /// Sets the expiry of all versions that are live at `now`, including those that reads hide. Returns the dot of the
     /// last one, or `None` if there is none.
     ///

@@ -192,7 +192,7 @@ impl Siblings {
         };
         older.receipts.is_empty()
             && older.register.is_none()
-            && older.last_touch().map(LastTouch::rank) <= self.last_touch().map(LastTouch::rank)
+            && self.has_last_touch_of(older)
             && self.vector.includes(&older.vector)
             && older.versions.iter().all(is_known)
             && !self.versions.iter().any(|version| older.has_replaced(version.dot))
