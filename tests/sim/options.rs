@@ -549,7 +549,7 @@ impl SimOptions {
     /// Derives the options of a run from `seed`, and applies `overrides`.
     #[must_use]
     pub fn generate(seed: u64, overrides: &Overrides) -> Self {
-        if *overrides == (Overrides { trace: overrides.trace, ..Overrides::default() }) && seed % 50 == 49 {
+        if *overrides == (Overrides { trace: overrides.trace, ..Overrides::default() }) && seed % 200 >= 196 {
             let bug = SimRng::new(seed, "late writes").pick(&LATE_WRITE_SCENARIOS);
             let overrides = Overrides { bug: Some(bug), ..*overrides };
             let mut options = Self::generate(seed, &overrides);

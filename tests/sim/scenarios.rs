@@ -43,12 +43,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             with_faults(options, &[Fault::RestoreBackup, Fault::CloneDisk, Fault::Partition], Durability::Os);
         }
         // A reconnect is noticed without gossip, so use faults that can leave the links up.
-        // A third node would tell the two about each other.
-        SimBug::NeverProbeUnreachable => {
-            with_two_nodes(options);
-            with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
-            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 2_000);
-        }
+        SimBug::NeverProbeUnreachable => with_mutual_suspicions(options),
         // Faults are rare, so that object GC can overtake a stalled writer.
         SimBug::SkipRevisionBump | SimBug::ExpireAnyRevision => {
             with_faults(options, &[Fault::Partition], options.durability);
@@ -525,6 +520,14 @@ fn with_deleted_records(options: &mut SimOptions) {
     options.load.models.removals = 700_000;
     options.load.models.expiring = 0;
     options.load.models.short_lived = 0;
+}
+
+/// Configures two nodes that suspect each other, and no third that could correct them.
+fn with_mutual_suspicions(options: &mut SimOptions) {
+    with_two_nodes(options);
+    with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
+    options.nemesis.interval_ms = 100;
+    options.nemesis.duration_ms_max = 2_000;
 }
 
 /// Configures a cluster of two, in which no majority corrects a wrong clock.

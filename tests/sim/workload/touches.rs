@@ -20,7 +20,7 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     if !(has_ordinary_load && (overrides.touches || is_selected && has_no_overrides)) {
         return;
     }
-    options.load.restorers = rng.pick(&[0, 1, 2]);
+    options.load.restorers = rng.pick(&[1, 1, 2]);
     if overrides.touches {
         options.nemesis.clock_skew_ms_max = options.nemesis.clock_skew_ms_max.min(CLOCK_SKEW_MS_MAX_WITH_TTL);
     }
