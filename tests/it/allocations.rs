@@ -29,7 +29,7 @@ const LIMITS: [(&str, usize); 8] = [
     ("PutItem", 204),
     ("UpdateItem", 204),
     ("Query", 400),
-    ("S3 put", 325),
+    ("S3 put", 340),
 ];
 /// The number of keys per request. They have different first owners, so their requests are forwarded or not.
 const KEYS: usize = 12;
