@@ -40,6 +40,8 @@ const WRITERS: usize = 4;
 /// The time between a writer's writes. The total of 400 writes per second is enough to measure 99.9% availability
 /// during a ten-second fault.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
+/// The timeout of a write: the default, plus the second that the probes of a witness may add when an outage begins.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of a cart read, after which the writer adds its element as a sibling.
 const CART_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of acknowledged writes per side to wait for before a fault starts, and again after it ends.
@@ -171,7 +173,7 @@ impl Writer {
             (format!("{} {sequence}", self.name), format!("{} {sequence} {}", self.name, "x".repeat(200)));
         lock(&self.history).attempted_items.insert(key.clone(), value.clone());
         let started = Instant::now();
-        let result = self.client.put(address(TABLE, &key), value.clone()).send().await.map(drop);
+        let result = self.client.put(address(TABLE, &key), value.clone()).timeout(WRITE_TIMEOUT).send().await.map(drop);
         if result.is_ok() {
             lock(&self.history).acked_items.insert(key, value);
         }
@@ -189,7 +191,7 @@ impl Writer {
         };
         elements.insert(element.clone());
         let value = elements.into_iter().collect::<Vec<_>>().join("\n");
-        let put = self.client.put(address(CARTS, &cart), value);
+        let put = self.client.put(address(CARTS, &cart), value).timeout(WRITE_TIMEOUT);
         let started = Instant::now();
         let result = match context {
             Some(context) => put.context(context).send().await.map(drop),
