@@ -192,7 +192,7 @@ fn late_touch_spares_a_value_that_followed_its_retry() {
         }
         let status = if was_present { 200 } else { 404 };
         server.send(&touch("2")).assert_status(status);
-        let written = etag(&server.send(&put(ITEM, "new")).assert_status(200));
+        let written = etag(server.send(&put(ITEM, "new")).assert_status(200));
         server.send(&touch("1")).assert_status(status);
         assert_eq!(etag(&server.send(&get(ITEM))), written);
     }
