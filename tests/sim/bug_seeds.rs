@@ -114,6 +114,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     // I47 (one node cannot make a quorum sloppy).
     (SimBug::Shard(InjectedBug::CoordinatorDecidesAlone), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::WitnessDecidesAlone), &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::ProbeTrustsDetector), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::UncheckedWithoutWitness), &[Checker::BlackBox, Checker::Siblings], 1, 60),
     (SimBug::Shard(InjectedBug::ReadWithoutWitness), &[Checker::BlackBox, Checker::AckedWrites], 16, 200),
     (SimBug::Shard(InjectedBug::WriteBackWithoutWitness), &[Checker::Sessions], 2, 200),
@@ -381,11 +382,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Join(JoinBug::TouchRevivesExpired),
         "`i48_touch_does_not_revive_an_updated_sibling_that_has_expired`: \
          the checkers let a failed touch extend a record after its expiry",
-    ),
-    (
-        SimBug::Shard(InjectedBug::ProbeTrustsDetector),
-        "`i47_wrong_suspicions_of_healthy_owners_do_not_make_a_put_sloppy`: \
-         two nodes must adopt the same wrong suspicions of two owners at once",
     ),
     (
         SimBug::Shard(InjectedBug::BlindUpdateWithQuorum),

@@ -96,6 +96,8 @@ pub(crate) enum FaultRevert {
     LoseMajority(Vec<u16>),
     /// Rolls back the disk of this node, after it has voted in a bare majority.
     ShortRollback(u16),
+    /// Corrects the verdicts about these nodes.
+    WrongVerdicts([u16; 2]),
     /// Stops the second process that runs on a copy of a node's disk. With `keep_clone`, the node continues on that
     /// copy.
     ClonedNode {

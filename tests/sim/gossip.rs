@@ -32,7 +32,7 @@ use crate::bugs::SimBug;
 use crate::checkers::violation::Checker;
 use crate::cluster::SimCluster;
 use crate::epoch::EpochInput;
-use crate::event::SimEvent;
+use crate::event::{FaultRevert, SimEvent};
 use crate::event_queue::TurnTimer;
 use crate::input::ShardInput;
 use crate::network::{ControlMessage, LinkId, parse_frame};
@@ -264,6 +264,28 @@ fn handle_state_change(sim: &mut SimCluster, node_idx: u16, node: NodeId, state:
         return;
     }
     sim.push_input_all(node_idx, || ShardInput::Reachability { peer, reachable });
+}
+
+/// Injects `Fault::WrongVerdicts`. Only the shards get the verdicts, because the detectors would refute them at once.
+pub(crate) fn start_wrong_verdicts(sim: &mut SimCluster, duration_ns: u64) {
+    let nodes: Vec<u16> = (0..sim.options.nodes).collect();
+    let suspects = [sim.nemesis_rng.pick(&nodes), sim.nemesis_rng.pick(&nodes)];
+    for peer in suspects {
+        for node_idx in (0..sim.options.nodes).filter(|node_idx| *node_idx != peer) {
+            sim.push_input_all(node_idx, || ShardInput::Reachability { peer, reachable: false });
+        }
+    }
+    sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::WrongVerdicts(suspects)));
+}
+
+/// Gives all shards the verdicts of their own failure detectors about `suspects` again.
+pub(crate) fn end_wrong_verdicts(sim: &mut SimCluster, suspects: [u16; 2]) {
+    for peer in suspects {
+        for node_idx in (0..sim.options.nodes).filter(|node_idx| *node_idx != peer) {
+            let reachable = member_state(sim, node_idx, node_id(peer)) != Some(MemberState::Unreachable);
+            sim.push_input_all(node_idx, || ShardInput::Reachability { peer, reachable });
+        }
+    }
 }
 
 fn member_state(sim: &SimCluster, node_idx: u16, member: NodeId) -> Option<MemberState> {

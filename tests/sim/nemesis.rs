@@ -19,8 +19,8 @@ use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
 use crate::{
-    addresses, bad_blocks, cloned_node, degraded, healing, links, long_outages, lost_votes, pauses, process, purge,
-    recheck_script, sites, upgrades,
+    addresses, bad_blocks, cloned_node, degraded, gossip, healing, links, long_outages, lost_votes, pauses, process,
+    purge, recheck_script, sites, upgrades,
 };
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
@@ -194,6 +194,7 @@ pub(crate) fn inject_fault(
             set_disk_slowdown(&mut sim.nodes[at], sim.nemesis_rng.between(2, 100));
             schedule_revert(sim, duration_ns, FaultRevert::SlowDisk(node_idx));
         }
+        Fault::WrongVerdicts => gossip::start_wrong_verdicts(sim, duration_ns),
         Fault::ClockJump => jump_clock(sim, node_idx),
     }
 }
@@ -280,6 +281,7 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
         FaultRevert::FeedLogOff(node_idx) => feed::faults::enable_log(sim, node_idx),
         FaultRevert::LoseMajority(victims) => lost_votes::lose_majority(sim, &victims),
         FaultRevert::ShortRollback(victim) => lost_votes::roll_back(sim, victim),
+        FaultRevert::WrongVerdicts(suspects) => gossip::end_wrong_verdicts(sim, suspects),
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
         FaultRevert::SlowDisk(node_idx) => set_disk_slowdown(&mut sim.nodes[usize::from(node_idx)], 1),
     }

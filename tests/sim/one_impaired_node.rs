@@ -41,9 +41,10 @@ const FAULTS: [Fault; 23] = [
 ];
 
 /// The injected bugs that only these runs detect.
-pub(crate) const BUGS: [SimBug; 5] = [
+pub(crate) const BUGS: [SimBug; 6] = [
     SimBug::Shard(InjectedBug::CoordinatorDecidesAlone),
     SimBug::Shard(InjectedBug::WitnessDecidesAlone),
+    SimBug::Shard(InjectedBug::ProbeTrustsDetector),
     SimBug::Shard(InjectedBug::UncheckedWithoutWitness),
     SimBug::Shard(InjectedBug::ReadWithoutWitness),
     SimBug::Shard(InjectedBug::WriteBackWithoutWitness),
@@ -116,6 +117,10 @@ pub(crate) fn expose(options: &mut SimOptions, bug: SimBug) {
     match bug {
         // The healthy owners often miss the time after which a hint is sent.
         SimBug::Shard(InjectedBug::WitnessDecidesAlone) => options.disk.sync_us_max = 150_000,
+        SimBug::Shard(InjectedBug::ProbeTrustsDetector) => {
+            options.nemesis.kinds = vec![Fault::WrongVerdicts];
+            options.disk.sync_us_max = 150_000;
+        }
         // The node keeps a failed write to itself, and then loses its write-back too. No fallback delivers either.
         SimBug::Shard(InjectedBug::WriteBackWithoutWitness) => {
             options.nemesis.kinds.clear();

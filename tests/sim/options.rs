@@ -430,11 +430,13 @@ pub enum Fault {
     ChangeReplicas,
     /// Like `Outage`, but it can last until the node is written off. See `long_outages`.
     LongOutage,
+    /// All nodes take two healthy ones for unreachable, as if a node that was cut off had spread its verdicts.
+    WrongVerdicts,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 46] = [
+    pub const ALL: [Self; 47] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -481,6 +483,7 @@ impl Fault {
         Self::Outage,
         Self::ChangeReplicas,
         Self::LongOutage,
+        Self::WrongVerdicts,
     ];
 }
 
@@ -962,7 +965,8 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::BadBlocks
         | Fault::Outage
         | Fault::ChangeReplicas
-        | Fault::LongOutage => false,
+        | Fault::LongOutage
+        | Fault::WrongVerdicts => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();
