@@ -118,6 +118,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::UncheckedWithoutWitness), &[Checker::BlackBox, Checker::Siblings], 1, 60),
     (SimBug::Shard(InjectedBug::ReadWithoutWitness), &[Checker::BlackBox, Checker::AckedWrites], 16, 200),
     (SimBug::Shard(InjectedBug::WriteBackWithoutWitness), &[Checker::Sessions], 2, 200),
+    (SimBug::Shard(InjectedBug::BlindUpdateWithQuorum), &[Checker::Records], 0, 60),
     // Touches and restoring puts.
     (SimBug::Shard(InjectedBug::TouchMintsDot), &[Checker::Siblings], 0, 60),
     (SimBug::Shard(InjectedBug::TouchWithoutPreRead), &[Checker::BlackBox], 1, 100),
@@ -382,11 +383,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Join(JoinBug::TouchRevivesExpired),
         "`i48_touch_does_not_revive_an_updated_sibling_that_has_expired`: \
          the checkers let a failed touch extend a record after its expiry",
-    ),
-    (
-        SimBug::Shard(InjectedBug::BlindUpdateWithQuorum),
-        "`i47_update_that_has_not_read_is_refused_if_a_quorum_is_reachable`: \
-         such an update loses only the expiry of its record",
     ),
     (
         SimBug::Shard(InjectedBug::TrustUnsampledClock),

@@ -12,6 +12,7 @@ use crate::cluster::SimCluster;
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::rng::SimRng;
 use crate::workload::feed::options::FeedOptions;
+use crate::workload::models::options::{Model, add_clients};
 
 /// The faults that impair only their node, or only links of it.
 const FAULTS: [Fault; 23] = [
@@ -41,13 +42,14 @@ const FAULTS: [Fault; 23] = [
 ];
 
 /// The injected bugs that only these runs detect.
-pub(crate) const BUGS: [SimBug; 6] = [
+pub(crate) const BUGS: [SimBug; 7] = [
     SimBug::Shard(InjectedBug::CoordinatorDecidesAlone),
     SimBug::Shard(InjectedBug::WitnessDecidesAlone),
     SimBug::Shard(InjectedBug::ProbeTrustsDetector),
     SimBug::Shard(InjectedBug::UncheckedWithoutWitness),
     SimBug::Shard(InjectedBug::ReadWithoutWitness),
     SimBug::Shard(InjectedBug::WriteBackWithoutWitness),
+    SimBug::Shard(InjectedBug::BlindUpdateWithQuorum),
 ];
 
 /// Restricts the faults of some seeds to one node.
@@ -134,6 +136,18 @@ pub(crate) fn expose(options: &mut SimOptions, bug: SimBug) {
             options.load.readers = 30;
             options.load.attempts_max = 1;
             options.load.late_retries = 0;
+        }
+        // An update fails to read through the impaired node, and then writes through another one.
+        SimBug::Shard(InjectedBug::BlindUpdateWithQuorum) => {
+            add_clients(options);
+            options.remove_ordinary_clients();
+            options.nemesis.kinds = vec![Fault::Isolate];
+            options.disk.sync_us_max = 3_000;
+            let models = &mut options.load.models;
+            models.models = vec![Model::Record];
+            models.clients = 4;
+            models.duration_ms = 20_000;
+            models.expiring = 300_000;
         }
         _ => {}
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_history::models::{Action, Call, ModelHistory};
 use quorate_history::{Exception, Quorum};
-use quorate_protocol::types::{Address, WriteId};
+use quorate_protocol::types::{Address, Strictness, WriteId};
 
 use super::black_box::is_within_tolerance;
 use super::excuses::{ClientWrite, Excuse};
@@ -29,6 +29,8 @@ pub(crate) struct ModelKey {
     pub(crate) is_retired: Cell<bool>,
     /// Whether the first call gives the record a TTL that ends during the run, unless a touch extends it.
     pub(crate) is_short_lived: Cell<bool>,
+    /// The latest read that has shown an attribute which outlives the expiry that the read has reported.
+    pub(crate) outlived_read: Cell<Option<usize>>,
 }
 
 impl ModelKey {
@@ -40,6 +42,7 @@ impl ModelKey {
             writes: RefCell::default(),
             is_retired: Cell::new(false),
             is_short_lived: Cell::new(false),
+            outlived_read: Cell::new(None),
         }
     }
 
@@ -61,6 +64,16 @@ impl ModelKey {
             self.check_with_excuses(sim, &mut late);
         }
         self.check_with_excuses(sim, &mut history);
+        self.check_whole_record_expires(sim, &history);
+    }
+
+    /// Checks that no attribute outlives its record. Only a sloppy update may be written without knowing the expiry.
+    fn check_whole_record_expires(&self, sim: &mut SimCluster, history: &ModelHistory) {
+        let is_strict = self.writes.borrow().values().all(|write| write.strictness == Strictness::Strict);
+        if is_strict && let Some(read) = self.outlived_read.get() {
+            let message = format!("{:?}: {} shows an attribute that outlives it", self.address, history.calls[read]);
+            sim.report_violation(self.model.checker(), message);
+        }
     }
 
     fn check_with_excuses(&self, sim: &mut SimCluster, history: &mut ModelHistory) {

@@ -90,15 +90,8 @@ impl Application {
         let began = self.now();
         let page_size = self.rng.pick(&[2, 100]);
         let address = self.key.address.clone();
-        let mut expiry = None;
         let action = match self.key.model {
-            Model::Record => {
-                let read = self.store.get(self.quorum().get(address)).await?;
-                let attributes = Attributes::read_item(&read.versions, &read.token)?.unwrap_or_default();
-                expiry = attributes.expires_at().map(WallTime::as_millis);
-                let fields = attributes.iter().map(|(name, value)| (parse(name), parse(value.as_json())));
-                Action::ReadFields(fields.collect())
-            }
+            Model::Record => return self.read_record().await.map(drop),
             Model::Set => Action::ReadFields(self.read_set(page_size).await?),
             Model::Row => {
                 let cells = self.read_row(page_size).await?;
@@ -114,8 +107,24 @@ impl Application {
             }
             Model::Lock => return self.hold_lock(TIMEOUT).await,
         };
-        self.end(self.begin_with_expiry(action, expiry, began));
+        self.end(self.begin(action, began));
         Ok(())
+    }
+
+    /// Reads the record, and returns the context token.
+    async fn read_record(&self) -> Result<Bytes, RequestFailed> {
+        let began = self.now();
+        let read = self.store.get(self.quorum().get(self.key.address.clone())).await?;
+        let attributes = Attributes::read_item(&read.versions, &read.token)?.unwrap_or_default();
+        let fields = attributes.iter().map(|(name, value)| (parse(name), parse(value.as_json())));
+        let expiry = attributes.expires_at();
+        let call = self.begin_with_expiry(Action::ReadFields(fields.collect()), expiry.map(WallTime::as_millis), began);
+        self.end(call);
+        let remaining = read.versions.iter().filter(|version| expiry.is_some_and(|end| version.is_live(end)));
+        if Attributes::read_item(remaining, &read.token)?.is_some_and(|record| !record.is_empty()) {
+            self.key.outlived_read.set(Some(call));
+        }
+        Ok(read.token)
     }
 
     /// Returns whether the run has format level 5 throughout. Below it, an update can undo a touch, and reuse a write
