@@ -259,6 +259,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ExpireWithoutWrite), &[Checker::Consensus, Checker::Linearizability], 1, 60),
     (SimBug::Shard(InjectedBug::StartTtlByOwnClock), &[Checker::Linearizability], 1, 60),
     (SimBug::Shard(InjectedBug::EndTtlByOwnClock), &[Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::TrustUnsampledClock), &[Checker::Linearizability], 2, 60),
     (SimBug::Shard(InjectedBug::ForwardWithoutDeadline), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 24, 600),
     (SimBug::Shard(InjectedBug::BallotBelowCut), &[Checker::Consensus, Checker::Durability], 0, 60),
@@ -383,11 +384,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Join(JoinBug::TouchRevivesExpired),
         "`i48_touch_does_not_revive_an_updated_sibling_that_has_expired`: \
          the checkers let a failed touch extend a record after its expiry",
-    ),
-    (
-        SimBug::Shard(InjectedBug::TrustUnsampledClock),
-        "`i50_node_without_a_clock_sample_leaves_ttls_to_other_owners`: \
-         a simulated node has its clock samples from the start",
     ),
     (
         SimBug::Shard(InjectedBug::ReadIgnoresPromise),

@@ -362,7 +362,7 @@ impl SimCluster {
         let now = Instant::from_nanos(self.now);
         let wall_times: Vec<(NodeId, WallTime)> =
             self.nodes.iter().map(|node| (node.view.me, node.clocks(self.now).wall_time)).collect();
-        for node in &mut self.nodes {
+        for node in self.nodes.iter_mut().filter(|node| node.clock_samples_lost_until <= self.now) {
             let mut skew = membership::ClockSkew::default();
             let others = wall_times.iter().filter(|(id, _)| *id != node.view.me);
             let own_time = node.clocks(self.now).wall_time;

@@ -98,6 +98,8 @@ pub(crate) enum FaultRevert {
     ShortRollback(u16),
     /// Corrects the verdicts about these nodes.
     WrongVerdicts([u16; 2]),
+    /// Lets a restarted node sample the other clocks.
+    DelayClockSamples,
     /// Stops the second process that runs on a copy of a node's disk. With `keep_clone`, the node continues on that
     /// copy.
     ClonedNode {

@@ -62,6 +62,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
                 | Fault::LoseSite
                 | Fault::Outage
                 | Fault::LongOutage
+                | Fault::DelayClockSamples
         ))
     {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
@@ -195,6 +196,7 @@ pub(crate) fn inject_fault(
             schedule_revert(sim, duration_ns, FaultRevert::SlowDisk(node_idx));
         }
         Fault::WrongVerdicts => gossip::start_wrong_verdicts(sim, duration_ns),
+        Fault::DelayClockSamples => delay_clock_samples(sim, node_idx, duration_ns),
         Fault::ClockJump => jump_clock(sim, node_idx),
     }
 }
@@ -205,6 +207,15 @@ fn jump_clock(sim: &mut SimCluster, node_idx: u16) {
     let by = i64::try_from(sim.nemesis_rng.between(0, limit)).unwrap_or_default();
     sim.nodes[usize::from(node_idx)].wall_offset_ms = by - i64::try_from(limit / 2).unwrap_or_default();
     sim.exchange_clocks();
+}
+
+/// Injects [`Fault::DelayClockSamples`].
+fn delay_clock_samples(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+    process::stop_cleanly(sim, node_idx);
+    process::stop(sim, node_idx, "it restarts without clock samples");
+    sim.nodes[usize::from(node_idx)].clock_samples_lost_until = sim.now + duration_ns;
+    sim.events.push(sim.now + MS, SimEvent::Start { node: node_idx });
+    schedule_revert(sim, duration_ns, FaultRevert::DelayClockSamples);
 }
 
 fn peers(sim: &SimCluster, node_idx: u16) -> impl Iterator<Item = u16> + use<> {
@@ -282,6 +293,7 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
         FaultRevert::LoseMajority(victims) => lost_votes::lose_majority(sim, &victims),
         FaultRevert::ShortRollback(victim) => lost_votes::roll_back(sim, victim),
         FaultRevert::WrongVerdicts(suspects) => gossip::end_wrong_verdicts(sim, suspects),
+        FaultRevert::DelayClockSamples => sim.exchange_clocks(),
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
         FaultRevert::SlowDisk(node_idx) => set_disk_slowdown(&mut sim.nodes[usize::from(node_idx)], 1),
     }

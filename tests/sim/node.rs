@@ -76,6 +76,8 @@ pub(crate) struct SimNode {
     pub(crate) slowdown: u64,
     pub(crate) wall_offset_ms: i64,
     pub(crate) drift_ppm: i64,
+    /// The time until which the node takes no sample of another node's clock.
+    pub(crate) clock_samples_lost_until: u64,
     /// The disk rollback detector, which decides whether the node counts toward read quorums. `None` while the node is
     /// stopped.
     pub(crate) epoch_tracker: Option<EpochTracker>,
@@ -133,6 +135,7 @@ impl SimNode {
             slowdown: 1,
             wall_offset_ms: offset,
             drift_ppm: if wall_ms_max == 0 { 0 } else { drift_ppm },
+            clock_samples_lost_until: 0,
             epoch_tracker: None,
             kernel_boot: 0,
             degraded_at: None,

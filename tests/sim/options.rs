@@ -432,11 +432,13 @@ pub enum Fault {
     LongOutage,
     /// All nodes take two healthy ones for unreachable, as if a node that was cut off had spread its verdicts.
     WrongVerdicts,
+    /// A node restarts, and serves for a while before it has sampled any other node's clock.
+    DelayClockSamples,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 47] = [
+    pub const ALL: [Self; 48] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -484,6 +486,7 @@ impl Fault {
         Self::ChangeReplicas,
         Self::LongOutage,
         Self::WrongVerdicts,
+        Self::DelayClockSamples,
     ];
 }
 
@@ -966,7 +969,8 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::Outage
         | Fault::ChangeReplicas
         | Fault::LongOutage
-        | Fault::WrongVerdicts => false,
+        | Fault::WrongVerdicts
+        | Fault::DelayClockSamples => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

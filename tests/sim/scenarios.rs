@@ -700,12 +700,8 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             options.network.straggle = 300_000;
             options.load.registers.reads = 0;
         }
-        InjectedBug::StartTtlByOwnClock | InjectedBug::EndTtlByOwnClock => {
-            with_registers(options, &[Fault::ClockJump]);
-            options.load.registers.expiring = 1_000_000;
-            options.nemesis.clock_skew_ms_max = 5_000;
-            options.nemesis.only_wrong_clock = Some(0);
-        }
+        InjectedBug::StartTtlByOwnClock | InjectedBug::EndTtlByOwnClock => with_wrong_clock(options, Fault::ClockJump),
+        InjectedBug::TrustUnsampledClock => with_wrong_clock(options, Fault::DelayClockSamples),
         // With N = 1, different replica sets have no common owner.
         InjectedBug::VoteCurrentSetOnly => {
             with_registers(options, &[]);
@@ -763,6 +759,14 @@ fn with_registers(options: &mut SimOptions, kinds: &[Fault]) {
     options.remove_ordinary_clients();
     let registers = &mut options.load.registers;
     (registers.clients, registers.active_items, registers.routed, registers.stalled) = (8, 1, 0, 200_000);
+}
+
+/// Configures linearizable items with TTLs, one node whose clock is wrong, and only the given fault.
+fn with_wrong_clock(options: &mut SimOptions, kind: Fault) {
+    with_registers(options, &[kind]);
+    options.load.registers.expiring = 1_000_000;
+    options.nemesis.clock_skew_ms_max = 5_000;
+    options.nemesis.only_wrong_clock = Some(0);
 }
 
 /// Spreads the register clients over so many items that the purge horizon passes their values.
