@@ -110,6 +110,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::PatchClosesReceipts), &[Checker::Siblings], 1, 60),
     (SimBug::Shard(InjectedBug::DropEveryDuplicate), &[Checker::Siblings], 29, 400),
     (SimBug::Shard(InjectedBug::StampBelowPreRead), &[Checker::Records], 1, 200),
+    (SimBug::Shard(InjectedBug::StampByOwnClock), &[Checker::BlackBox], 6, 100),
     (SimBug::NewCallerOnRetry, &[Checker::Objects], 0, 60),
     // I47 (one node cannot make a quorum sloppy).
     (SimBug::Shard(InjectedBug::CoordinatorDecidesAlone), &[Checker::Durability], 0, 60),
@@ -374,11 +375,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::AbsentTouchWithoutReceipt),
         "`i3_late_touch_spares_a_value_that_its_retry_has_not_found`: \
          the checkers let the attempts of a repeated touch take effect at any time",
-    ),
-    (
-        SimBug::Shard(InjectedBug::StampByOwnClock),
-        "`i3_delayed_attempt_of_a_fast_node_does_not_outrank_a_later_write`: \
-         the node with the fast clock must be cut off between the pre-read of an attempt and its replication",
     ),
     (
         SimBug::Join(JoinBug::TouchRevivesExpired),

@@ -25,6 +25,9 @@ use crate::{
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
 const RECONNECT_MS_MAX: u64 = 500;
+/// The probability that [`Fault::StrandWrite`] strikes a write, in parts per million. It would otherwise always strike
+/// the first write of a burst.
+const STRAND_CHANCE: u32 = 300_000;
 
 /// Injects one random fault and schedules the next.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
@@ -197,6 +200,10 @@ pub(crate) fn inject_fault(
         }
         Fault::WrongVerdicts => gossip::start_wrong_verdicts(sim, duration_ns),
         Fault::DelayClockSamples => delay_clock_samples(sim, node_idx, duration_ns),
+        Fault::StrandWrite => {
+            let node_idx = sim.options.nemesis.only_wrong_clock.unwrap_or(node_idx);
+            sim.nodes[usize::from(node_idx)].pending_isolation_ns = Some(duration_ns);
+        }
         Fault::ClockJump => jump_clock(sim, node_idx),
     }
 }
@@ -225,6 +232,17 @@ fn peers(sim: &SimCluster, node_idx: u16) -> impl Iterator<Item = u16> + use<> {
 fn isolate(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
     let cuts = peers(sim, node_idx).flat_map(|peer| [(node_idx, peer), (peer, node_idx)]).collect();
     cut_for(sim, cuts, duration_ns);
+}
+
+/// May begin a pending [`Fault::StrandWrite`], if the node's latest commit has added a version.
+pub(crate) fn strand_write(sim: &mut SimCluster, node_idx: u16) {
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    let Some(duration_ns) = node.pending_isolation_ns else { return };
+    if sim.phase == RunPhase::Load && !sim.oracle.newest.is_empty() && sim.nemesis_rng.chance(STRAND_CHANCE) {
+        node.pending_isolation_ns = None;
+        sim.log(|| format!("n{} is isolated before it sends its write", node_idx + 1));
+        isolate(sim, node_idx, duration_ns);
+    }
 }
 
 /// Injects [`Fault::Disconnect`].

@@ -70,6 +70,8 @@ pub(crate) struct SimNode {
     pub(crate) paused_until: u64,
     /// The time until which the requests of clients wait in TCP. Their timeouts start only when they arrive.
     pub(crate) requests_held_until: u64,
+    /// The duration of the isolation that `Fault::StrandWrite` has yet to begin.
+    pub(crate) pending_isolation_ns: Option<u64>,
     /// The time at which the latest response from a peer arrived.
     pub(crate) last_response_at: u64,
     /// The factor by which the node's event-loop turns are slowed down.
@@ -131,6 +133,7 @@ impl SimNode {
             stopped_at: 0,
             paused_until: 0,
             requests_held_until: 0,
+            pending_isolation_ns: None,
             last_response_at: 0,
             slowdown: 1,
             wall_offset_ms: offset,

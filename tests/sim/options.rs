@@ -434,11 +434,13 @@ pub enum Fault {
     WrongVerdicts,
     /// A node restarts, and serves for a while before it has sampled any other node's clock.
     DelayClockSamples,
+    /// Like `Isolate`, but it begins when the node has stored one of its next writes and has not sent it yet.
+    StrandWrite,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 48] = [
+    pub const ALL: [Self; 49] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -487,6 +489,7 @@ impl Fault {
         Self::LongOutage,
         Self::WrongVerdicts,
         Self::DelayClockSamples,
+        Self::StrandWrite,
     ];
 }
 
@@ -970,7 +973,8 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::ChangeReplicas
         | Fault::LongOutage
         | Fault::WrongVerdicts
-        | Fault::DelayClockSamples => false,
+        | Fault::DelayClockSamples
+        | Fault::StrandWrite => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

@@ -25,7 +25,7 @@ use crate::network::parse_frame;
 use crate::node::{SimNode, SimShard};
 use crate::options::SimOptions;
 use crate::rng::SimRng;
-use crate::{chunk_files, epoch, gossip, links, long_outages, purge, trace, write_offs};
+use crate::{chunk_files, epoch, gossip, links, long_outages, nemesis, purge, trace, write_offs};
 
 /// The maximum number of inputs that a simulated shard handles in one event-loop iteration. The real server has the
 /// same limit.
@@ -230,6 +230,7 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
         if needs_sync {
             request_sync(sim, shard_id, sequence);
         }
+        nemesis::strand_write(sim, shard_id.node);
         let failed = drain_outputs(sim, shard_id);
         let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return false };
         for (peer, correlation) in failed {

@@ -404,6 +404,18 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_http_clients(options, &[Fault::Freeze], 3);
             options.load.http.iter_mut().for_each(|http| http.clock_error_ms_max = 5_000);
         }
+        // An attempt stays on the node with the wrong clock until its retry has been overwritten.
+        InjectedBug::StampByOwnClock => {
+            with_http_clients(options, &[Fault::StrandWrite], 3);
+            options.nemesis.clock_skew_ms_max = 60_000;
+            options.nemesis.only_wrong_clock = Some(0);
+            options.nemesis.interval_ms = 500;
+            options.nemesis.duration_ms_max = 500;
+            options.load.sloppy = 0;
+            options.load.operations = 2_000;
+            options.load.budget_ms_min = 20;
+            options.load.budget_ms_max = 50;
+        }
         InjectedBug::WriteAlone | InjectedBug::KeepReceiptsOpen => {
             with_http_clients(options, &[Fault::Isolate], 3);
             options.load.sloppy = 1_000_000;
