@@ -212,6 +212,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Join(JoinBug::IgnoreLastTouch), &[Checker::Records], 0, 100),
     (SimBug::Join(JoinBug::LastTouchUndoesPut), &[Checker::Records], 4, 100),
     (SimBug::Shard(InjectedBug::DeleteForgetsReplaced), &[Checker::Records], 7, 100),
+    (SimBug::Shard(InjectedBug::DeleteUntilOwnTime), &[Checker::Records], 0, 5),
     (SimBug::Join(JoinBug::HideLoneDelete), &[Checker::Records], 2, 100),
     (SimBug::Join(JoinBug::PurgeDeleteWithSibling), &[Checker::Records], 1, 100),
     (SimBug::KeepRemovedValue, &[Checker::Sets], 0, 60),
@@ -345,11 +346,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::KeepActorAfterIsolation),
         "`i1_resumed_process_repeats_no_dot_once_all_links_have_broken`: \
          the simulator never restores the memory of a process",
-    ),
-    (
-        SimBug::Shard(InjectedBug::DeleteUntilOwnTime),
-        "`i49_delete_with_an_old_context_spares_later_writes`: \
-         simulated clients delete a record without a context, so an unseen update is concurrent and may lose",
     ),
     (
         SimBug::Join(JoinBug::ExpireKeptValue),

@@ -119,6 +119,7 @@ pub use workload::dynamodb::options::{DynamoDbOptions, DynamoDbScenario};
 pub use workload::feed::options::{FeedOptions, FeedScript};
 pub use workload::http::{HttpOptions, IdStyle};
 pub use workload::models::options::{Model, ModelOptions};
+pub use workload::models::scripts::RecordScript;
 pub use workload::registers::options::RegisterOptions;
 pub use workload::versions::options::VersionOptions;
 

@@ -19,6 +19,7 @@ use crate::workload::dynamodb::options::DynamoDbScenario;
 use crate::workload::feed::options::{FeedOptions, FeedScript, use_script};
 use crate::workload::http::{HttpOptions, IdStyle};
 use crate::workload::models::options::{Model, ModelOptions, add_clients};
+use crate::workload::models::scripts::RecordScript;
 use crate::workload::{backups, dynamodb, registers, versions};
 
 /// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
@@ -429,6 +430,7 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             options.load.models.reused_ids = 200_000;
         }
         InjectedBug::DeleteForgetsReplaced => with_deleted_records(options),
+        InjectedBug::DeleteUntilOwnTime => with_record_script(options, RecordScript::DeleteWithOldContext),
         InjectedBug::PatchClosesReceipts => with_http_model(options, Model::Record),
         // Updates and replacements race at coordinators whose clocks differ.
         InjectedBug::StampBelowPreRead => {
@@ -508,6 +510,21 @@ fn with_purged_records(options: &mut SimOptions, kinds: &[Fault]) {
     models.client_faults = 0;
     models.reused_ids = 0;
     models.burst_interval_ms = 1_000;
+}
+
+/// Configures three fast nodes without faults, and clients that repeat `script` with one attempt of each request.
+fn with_record_script(options: &mut SimOptions, script: RecordScript) {
+    with_purged_records(options, &[]);
+    options.purge_tick_ms = 5_000;
+    options.disk.read_us_max = 200;
+    options.disk.sync_us_max = 300;
+    let load = &mut options.load;
+    load.attempts_max = 1;
+    load.budget_ms_min = 50;
+    load.budget_ms_max = 50;
+    load.models.script = Some(script);
+    load.models.clients = 2;
+    load.models.duration_ms = 4_000;
 }
 
 fn with_touched_records(options: &mut SimOptions, clients: u16) {

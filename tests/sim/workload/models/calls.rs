@@ -69,6 +69,9 @@ pub(super) struct Application {
 impl Application {
     /// Makes a random call.
     pub(super) async fn call(mut self) -> Result<(), RequestFailed> {
+        if let Some(script) = self.options.load.models.script {
+            return self.run_script(script).await;
+        }
         let model = self.key.model;
         match model {
             Model::Lock => self.hold_lock(Duration::from_secs(1)).await,
@@ -112,7 +115,7 @@ impl Application {
     }
 
     /// Reads the record, and returns the context token.
-    async fn read_record(&self) -> Result<Bytes, RequestFailed> {
+    pub(super) async fn read_record(&self) -> Result<Bytes, RequestFailed> {
         let began = self.now();
         let read = self.store.get(self.quorum().get(self.key.address.clone())).await?;
         let attributes = Attributes::read_item(&read.versions, &read.token)?.unwrap_or_default();
@@ -228,7 +231,7 @@ impl Application {
     }
 
     /// Like [`Self::write_with_retries`], with the expiry time that the call sets.
-    async fn write_until(&mut self, action: Action, expiry: Option<u64>) -> Result<bool, RequestFailed> {
+    pub(super) async fn write_until(&mut self, action: Action, expiry: Option<u64>) -> Result<bool, RequestFailed> {
         // An update that cannot read its record hides the start of the lifetime from the next one.
         let is_strict = self.key.model == Model::Object || action == Action::Touch || self.key.is_short_lived.get();
         let is_sloppy = !is_strict && self.rng.chance(self.options.load.models.sloppy);
@@ -460,26 +463,26 @@ impl Application {
     }
 
     /// Adds a call to the history, and returns its index.
-    fn begin(&self, action: Action, began: u64) -> usize {
+    pub(super) fn begin(&self, action: Action, began: u64) -> usize {
         self.begin_with_expiry(action, None, began)
     }
 
-    fn begin_with_expiry(&self, action: Action, expiry: Option<u64>, began: u64) -> usize {
+    pub(super) fn begin_with_expiry(&self, action: Action, expiry: Option<u64>, began: u64) -> usize {
         let quorum = if self.strictness == Strictness::Strict { Quorum::Strict } else { Quorum::Sloppy };
         self.key.history.borrow_mut().calls.push(Call { expiry, ..Call::new(action, quorum, began) });
         self.key.call_count() - 1
     }
 
-    fn end(&self, call: usize) {
+    pub(super) fn end(&self, call: usize) {
         self.key.history.borrow_mut().calls[call].ended = Some(self.now());
     }
 
     /// Returns the virtual time in microseconds.
-    fn now(&self) -> u64 {
+    pub(super) fn now(&self) -> u64 {
         self.store.instant().as_nanos() / 1_000
     }
 
-    fn quorum(&self) -> QuorumOptions {
+    pub(super) fn quorum(&self) -> QuorumOptions {
         let strictness = if self.options.impaired_node.is_some() { Strictness::Sloppy } else { self.strictness };
         QuorumOptions { r: 0, w: 0, strictness }
     }
@@ -490,11 +493,11 @@ impl Application {
 }
 
 /// Returns a write that replaces a record with one attribute.
-fn replacement(field: usize, value: usize) -> Action {
+pub(super) fn replacement(field: usize, value: usize) -> Action {
     Action::Write((0..FIELDS).map(|other| (other, (other == field).then_some(value))).collect())
 }
 
-fn record_update(changes: &Changes) -> RecordUpdate {
+pub(super) fn record_update(changes: &Changes) -> RecordUpdate {
     let mut update = RecordUpdate::default();
     for (field, value) in changes {
         match value {

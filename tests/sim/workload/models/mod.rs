@@ -11,6 +11,7 @@ mod gateway;
 mod jobs;
 mod objects;
 pub(crate) mod options;
+pub(crate) mod scripts;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

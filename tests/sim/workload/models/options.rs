@@ -1,5 +1,6 @@
 //! The options of the data model workload.
 
+use super::scripts::RecordScript;
 use crate::checkers::violation::Checker;
 use crate::delayed_attempts;
 use crate::options::{Overrides, SimOptions};
@@ -73,6 +74,8 @@ pub struct ModelOptions {
     pub attempt_timeout_ms: u64,
     /// Whether the nodes run the script of the background jobs.
     pub runs_jobs: bool,
+    /// The calls that replace the random ones. It needs [`Model::Record`] as the only model.
+    pub script: Option<RecordScript>,
 }
 
 /// Adds clients of the data models to some seeds.
@@ -107,6 +110,7 @@ pub(crate) fn add_clients(options: &mut SimOptions) {
         client_faults: rng.pick(&[0, 2_000, 20_000]),
         attempt_timeout_ms: rng.pick(&[100, 400]),
         runs_jobs: false,
+        script: None,
         expiring: rng.pick(&[0, 100_000, 300_000]),
         short_lived: rng.pick(&[0, 500_000]),
         reused_ids: rng.pick(&[0, 50_000]),

@@ -1,0 +1,62 @@
+//! Fixed sequences of calls on a record, for the rules whose conditions random calls do not meet.
+//!
+//! Each run of a script has a record of its own. It adds its calls to the history like any client, and asserts nothing
+//! itself.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_history::models::{Action, Changes};
+use quorate_model::expiry::Ttl;
+use quorate_model::item_store::ItemStore as _;
+use quorate_protocol::types::{Expiry, WallTime, WriteId};
+use quorate_protocol::wire::{PutRequest, WriteMode};
+
+use super::calls::{Application, record_update, replacement};
+use crate::workload::item_store::RequestFailed;
+
+/// A fixed sequence of calls on one record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordScript {
+    /// A delete has the context of a read that preceded an acknowledged update.
+    DeleteWithOldContext,
+}
+
+impl Application {
+    /// Runs `script` on the current record, which other clients then leave alone.
+    pub(super) async fn run_script(mut self, script: RecordScript) -> Result<(), RequestFailed> {
+        self.key.is_retired.set(true);
+        match script {
+            RecordScript::DeleteWithOldContext => self.delete_with_old_context().await,
+        }
+    }
+
+    async fn delete_with_old_context(&mut self) -> Result<(), RequestFailed> {
+        self.write_until(replacement(0, 0), None).await?;
+        let token = self.read_record().await?;
+        self.update(1, None).await?;
+        // The delete removes only the attribute that its read has shown.
+        let call = self.begin(Action::Write([(0, None)].into()), self.now());
+        let delete = self.request(self.store.new_write_id(), WriteMode::Delete, Bytes::new());
+        self.store.put(PutRequest { token, ..delete }).await?;
+        self.end(call);
+        self.read_record().await.map(drop)
+    }
+
+    /// Sets one attribute, without a retry.
+    async fn update(&self, field: usize, expiry: Option<u64>) -> Result<(), RequestFailed> {
+        let changes = Changes::from([(field, Some(self.key.call_count()))]);
+        let update = record_update(&changes);
+        let call = self.begin_with_expiry(Action::Patch(changes), expiry, self.now());
+        let target = (self.key.address.clone(), self.store.new_write_id());
+        let ttl = expiry.map(|end| Ttl::Until(WallTime::from_millis(end)));
+        update.write(&self.store, target, None, self.quorum(), ttl, Duration::ZERO).await?;
+        self.end(call);
+        Ok(())
+    }
+
+    /// Returns a write of the record that has neither an expiry nor a context.
+    fn request(&self, write_id: WriteId, mode: WriteMode, value: Bytes) -> PutRequest {
+        self.quorum().put((self.key.address.clone(), write_id), mode, (value, Expiry::NEVER), Bytes::new())
+    }
+}
