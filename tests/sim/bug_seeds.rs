@@ -123,6 +123,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     // Touches and restoring puts.
     (SimBug::Shard(InjectedBug::TouchMintsDot), &[Checker::Siblings], 0, 60),
     (SimBug::Shard(InjectedBug::TouchWithoutPreRead), &[Checker::BlackBox], 1, 100),
+    (SimBug::Shard(InjectedBug::AbsentTouchWithoutReceipt), &[Checker::Records], 0, 5),
     (SimBug::Join(JoinBug::TombstoneAlwaysWins), &[Checker::BlackBox, Checker::Durability], 17, 200),
     (SimBug::Join(JoinBug::LatestExpiryWins), &[Checker::BlackBox, Checker::Durability], 0, 100),
     (SimBug::Join(JoinBug::KnownDotHidesTouch), &[Checker::BlackBox, Checker::Durability], 0, 100),
@@ -366,11 +367,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::ApplyForgottenUuid),
         "`i3_uuid_whose_receipt_is_gone_does_not_undo_a_delete`: \
          simulated clients send no UUIDs, and stop retrying before a purge",
-    ),
-    (
-        SimBug::Shard(InjectedBug::AbsentTouchWithoutReceipt),
-        "`i3_late_touch_spares_a_value_that_its_retry_has_not_found`: \
-         the checkers let the attempts of a repeated touch take effect at any time",
     ),
     (
         SimBug::Join(JoinBug::TouchRevivesExpired),

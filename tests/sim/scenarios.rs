@@ -459,6 +459,7 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
 fn touch_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         InjectedBug::TouchMintsDot | InjectedBug::TouchWithoutPreRead => with_touches(options),
+        InjectedBug::AbsentTouchWithoutReceipt => with_record_script(options, RecordScript::LateTouch),
         // A value has expired for the coordinator of its delete, but not for that of a touch.
         InjectedBug::DeleteSkipsExpired => {
             with_touches(options);

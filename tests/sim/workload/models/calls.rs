@@ -41,7 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of attempts of a write with an ID that an HTTP client makes.
 const ATTEMPTS_MAX: u32 = 4;
 /// The range of the TTLs of records that outlive the run, in milliseconds.
-const LONG_TTL_MS: (u64, u64) = (86_400_000, 172_800_000);
+pub(super) const LONG_TTL_MS: (u64, u64) = (86_400_000, 172_800_000);
 /// The interval at which the holder of a lock checks its lease.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -143,7 +143,7 @@ impl Application {
     }
 
     /// Returns a random expiry time whose TTL is in this range of milliseconds.
-    fn expiry_within(&mut self, (min, max): (u64, u64)) -> u64 {
+    pub(super) fn expiry_within(&mut self, (min, max): (u64, u64)) -> u64 {
         WALL_START_MS.cast_unsigned() + self.now() / 1_000 + self.rng.between(min, max)
     }
 

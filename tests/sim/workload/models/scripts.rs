@@ -8,11 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_history::models::{Action, Changes};
 use quorate_model::expiry::Ttl;
-use quorate_model::item_store::ItemStore as _;
+use quorate_model::item_store::{Attempt, ItemStore as _, TimedItemStore as _};
 use quorate_protocol::types::{Expiry, WallTime, WriteId};
-use quorate_protocol::wire::{PutRequest, WriteMode};
+use quorate_protocol::wire::{FailureCode, PutRequest, WriteMode};
 
-use super::calls::{Application, record_update, replacement};
+use super::calls::{Application, LONG_TTL_MS, record_update, replacement};
 use crate::workload::item_store::RequestFailed;
 
 /// A fixed sequence of calls on one record.
@@ -20,6 +20,8 @@ use crate::workload::item_store::RequestFailed;
 pub enum RecordScript {
     /// A delete has the context of a read that preceded an acknowledged update.
     DeleteWithOldContext,
+    /// The first attempt of a touch arrives after its retry has found no record, and the record has been created.
+    LateTouch,
 }
 
 impl Application {
@@ -28,6 +30,7 @@ impl Application {
         self.key.is_retired.set(true);
         match script {
             RecordScript::DeleteWithOldContext => self.delete_with_old_context().await,
+            RecordScript::LateTouch => self.send_late_touch().await,
         }
     }
 
@@ -40,6 +43,28 @@ impl Application {
         let delete = self.request(self.store.new_write_id(), WriteMode::Delete, Bytes::new());
         self.store.put(PutRequest { token, ..delete }).await?;
         self.end(call);
+        self.read_record().await.map(drop)
+    }
+
+    async fn send_late_touch(&mut self) -> Result<(), RequestFailed> {
+        let expiry = self.expiry_within(LONG_TTL_MS);
+        let expires_at = Expiry::from_millis(expiry).expect("the expiry time is in range");
+        let touch =
+            PutRequest { expires_at, ..self.request(self.store.new_write_id(), WriteMode::Touch, Bytes::new()) };
+        let call = self.begin_with_expiry(Action::Touch, Some(expiry), self.now());
+        match self.store.put_attempt(touch.clone(), Attempt::Repeat).await {
+            Err(RequestFailed(FailureCode::Conflict)) => {}
+            other => return other.map(drop),
+        }
+        self.key.history.borrow_mut().calls[call].action = Action::Refused(call);
+        self.write_until(replacement(0, 0), None).await?;
+        self.deliver_first_attempt(touch).await
+    }
+
+    /// Delivers the first attempt of a write whose call has ended, and then reads the record.
+    async fn deliver_first_attempt(&self, request: PutRequest) -> Result<(), RequestFailed> {
+        // The client no longer waits for this reply.
+        drop(self.store.put_attempt(request, Attempt::First).await);
         self.read_record().await.map(drop)
     }
 
