@@ -111,6 +111,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::DropEveryDuplicate), &[Checker::Siblings], 29, 400),
     (SimBug::Shard(InjectedBug::StampBelowPreRead), &[Checker::Records], 1, 200),
     (SimBug::Shard(InjectedBug::StampByOwnClock), &[Checker::BlackBox], 6, 100),
+    (SimBug::Shard(InjectedBug::ApplyForgottenUuid), &[Checker::Records], 0, 5),
     (SimBug::NewCallerOnRetry, &[Checker::Objects], 0, 60),
     // I47 (one node cannot make a quorum sloppy).
     (SimBug::Shard(InjectedBug::CoordinatorDecidesAlone), &[Checker::Durability], 0, 60),
@@ -362,11 +363,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::UseStalePreRead),
         "`attempt_with_a_stale_pre_read_does_not_replace_a_later_write`: \
          the later write nearly always brings the receipt along",
-    ),
-    (
-        SimBug::Shard(InjectedBug::ApplyForgottenUuid),
-        "`i3_uuid_whose_receipt_is_gone_does_not_undo_a_delete`: \
-         simulated clients send no UUIDs, and stop retrying before a purge",
     ),
     (
         SimBug::Join(JoinBug::TouchRevivesExpired),

@@ -431,6 +431,10 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         }
         InjectedBug::DeleteForgetsReplaced => with_deleted_records(options),
         InjectedBug::DeleteUntilOwnTime => with_record_script(options, RecordScript::DeleteWithOldContext),
+        InjectedBug::ApplyForgottenUuid => {
+            with_record_script(options, RecordScript::LateUuid);
+            options.log_bytes_max = 2_000;
+        }
         InjectedBug::PatchClosesReceipts => with_http_model(options, Model::Record),
         // Updates and replacements race at coordinators whose clocks differ.
         InjectedBug::StampBelowPreRead => {

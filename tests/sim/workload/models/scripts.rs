@@ -13,6 +13,7 @@ use quorate_protocol::types::{Expiry, WallTime, WriteId};
 use quorate_protocol::wire::{FailureCode, PutRequest, WriteMode};
 
 use super::calls::{Application, LONG_TTL_MS, record_update, replacement};
+use crate::workload::http::BURST_WRITES;
 use crate::workload::item_store::RequestFailed;
 
 /// A fixed sequence of calls on one record.
@@ -22,6 +23,8 @@ pub enum RecordScript {
     DeleteWithOldContext,
     /// The first attempt of a touch arrives after its retry has found no record, and the record has been created.
     LateTouch,
+    /// The first attempt of a put with a `UUIDv7` arrives after deletes have evicted the receipt of its retry.
+    LateUuid,
 }
 
 impl Application {
@@ -31,6 +34,7 @@ impl Application {
         match script {
             RecordScript::DeleteWithOldContext => self.delete_with_old_context().await,
             RecordScript::LateTouch => self.send_late_touch().await,
+            RecordScript::LateUuid => self.send_late_uuid().await,
         }
     }
 
@@ -61,11 +65,34 @@ impl Application {
         self.deliver_first_attempt(touch).await
     }
 
+    async fn send_late_uuid(&self) -> Result<(), RequestFailed> {
+        let uuid = u128::from(self.store.now().as_millis()) << 80 | 7 << 76 | 1 << 63 | self.store.random_id() >> 66;
+        let changes = Changes::from([(0, Some(0))]);
+        let value = record_update(&changes).encode_blind()?;
+        let put = self.request(WriteId::new(uuid), WriteMode::Replace, value);
+        let call = self.begin(Action::Write(changes), self.now());
+        self.store.put_attempt(put.clone(), Attempt::Repeat).await?;
+        self.end(call);
+        self.pause().await;
+        let call = self.begin(Action::Delete, self.now());
+        for _ in 0..BURST_WRITES {
+            let delete = self.request(self.store.new_write_id(), WriteMode::DeleteCurrent, Bytes::new());
+            self.store.put_attempt(delete, Attempt::Repeat).await?;
+        }
+        self.end(call);
+        self.deliver_first_attempt(put).await
+    }
+
     /// Delivers the first attempt of a write whose call has ended, and then reads the record.
     async fn deliver_first_attempt(&self, request: PutRequest) -> Result<(), RequestFailed> {
         // The client no longer waits for this reply.
         drop(self.store.put_attempt(request, Attempt::First).await);
         self.read_record().await.map(drop)
+    }
+
+    /// Lets time pass, because a call that begins in the microsecond in which another has ended is concurrent with it.
+    async fn pause(&self) {
+        self.store.sleep(Duration::from_millis(1)).await;
     }
 
     /// Sets one attribute, without a retry.
