@@ -213,6 +213,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::AnyUseIsRetry), &[Checker::Records], 5, 60),
     (SimBug::Join(JoinBug::IgnoreLastTouch), &[Checker::Records], 0, 100),
     (SimBug::Join(JoinBug::LastTouchUndoesPut), &[Checker::Records], 4, 100),
+    (SimBug::Join(JoinBug::ExpireKeptValue), &[Checker::AckedWrites, Checker::Records], 0, 60),
     (SimBug::Shard(InjectedBug::DeleteForgetsReplaced), &[Checker::Records], 7, 100),
     (SimBug::Shard(InjectedBug::DeleteUntilOwnTime), &[Checker::Records], 0, 5),
     (SimBug::Join(JoinBug::HideLoneDelete), &[Checker::Records], 2, 100),
@@ -348,11 +349,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::KeepActorAfterIsolation),
         "`i1_resumed_process_repeats_no_dot_once_all_links_have_broken`: \
          the simulator never restores the memory of a process",
-    ),
-    (
-        SimBug::Join(JoinBug::ExpireKeptValue),
-        "`i48_only_copy_of_an_update_outlives_its_expiry_until_the_horizon_passes_it`: \
-         a coordinator must be cut off between storing an update and sending it, just before the record's first touch",
     ),
     (
         SimBug::AcceptUnknownEpochs,

@@ -541,11 +541,11 @@ fn with_touched_records(options: &mut SimOptions, clients: u16) {
 
 /// Configures records that expire on a node that has missed their touch.
 fn with_expiring_records(options: &mut SimOptions) {
-    with_purged_records(options, &[Fault::Isolate]);
-    options.network.loss = 100_000;
-    options.load.models.removals = 0;
-    options.load.models.expiring = 0;
-    options.load.models.short_lived = 1_000_000;
+    with_record_script(options, RecordScript::TouchAfterUpdate);
+    options.nemesis.kinds = vec![Fault::StrandWrite];
+    options.nemesis.interval_ms = 2_000;
+    options.nemesis.lull_ms = 0;
+    options.load.models.duration_ms = 20_000;
 }
 
 fn with_deleted_records(options: &mut SimOptions) {

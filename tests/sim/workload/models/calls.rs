@@ -219,7 +219,7 @@ impl Application {
     }
 
     /// Makes one call, and returns whether it was acknowledged on a retry.
-    async fn write_with_retries(&mut self, action: Action) -> Result<bool, RequestFailed> {
+    pub(super) async fn write_with_retries(&mut self, action: Action) -> Result<bool, RequestFailed> {
         let has_ttl = match action {
             Action::Touch => true,
             Action::Write(_) => self.chance_of_ttl(2 * self.options.load.models.expiring),

@@ -16,6 +16,9 @@ use super::calls::{Application, LONG_TTL_MS, record_update, replacement};
 use crate::workload::http::BURST_WRITES;
 use crate::workload::item_store::RequestFailed;
 
+/// The number of touches after which a script gives up. Most requests of a client go to one node, which may be cut off.
+const TOUCHES_MAX: usize = 10;
+
 /// A fixed sequence of calls on one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordScript {
@@ -25,6 +28,8 @@ pub enum RecordScript {
     LateTouch,
     /// The first attempt of a put with a `UUIDv7` arrives after deletes have evicted the receipt of its retry.
     LateUuid,
+    /// A record that is about to expire is updated, and then touched even if the update has failed.
+    TouchAfterUpdate,
 }
 
 impl Application {
@@ -35,6 +40,7 @@ impl Application {
             RecordScript::DeleteWithOldContext => self.delete_with_old_context().await,
             RecordScript::LateTouch => self.send_late_touch().await,
             RecordScript::LateUuid => self.send_late_uuid().await,
+            RecordScript::TouchAfterUpdate => self.touch_after_update().await,
         }
     }
 
@@ -83,11 +89,29 @@ impl Application {
         self.deliver_first_attempt(put).await
     }
 
+    async fn touch_after_update(&mut self) -> Result<(), RequestFailed> {
+        self.create_expiring(1_000).await?;
+        self.update(1, None).await.unwrap_or_default();
+        for _ in 0..TOUCHES_MAX {
+            if self.write_with_retries(Action::Touch).await.is_ok() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Delivers the first attempt of a write whose call has ended, and then reads the record.
     async fn deliver_first_attempt(&self, request: PutRequest) -> Result<(), RequestFailed> {
         // The client no longer waits for this reply.
         drop(self.store.put_attempt(request, Attempt::First).await);
         self.read_record().await.map(drop)
+    }
+
+    /// Creates the record with a TTL that ends during the run.
+    async fn create_expiring(&mut self, ttl_ms: u64) -> Result<(), RequestFailed> {
+        self.key.is_short_lived.set(true);
+        let expiry = self.expiry_within((ttl_ms, ttl_ms));
+        self.write_until(replacement(0, 0), Some(expiry)).await.map(drop)
     }
 
     /// Lets time pass, because a call that begins in the microsecond in which another has ended is concurrent with it.
