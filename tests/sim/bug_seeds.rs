@@ -214,6 +214,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Join(JoinBug::IgnoreLastTouch), &[Checker::Records], 0, 100),
     (SimBug::Join(JoinBug::LastTouchUndoesPut), &[Checker::Records], 4, 100),
     (SimBug::Join(JoinBug::ExpireKeptValue), &[Checker::AckedWrites, Checker::Records], 0, 60),
+    (SimBug::Join(JoinBug::TouchRevivesExpired), &[Checker::Records], 0, 5),
     (SimBug::Shard(InjectedBug::DeleteForgetsReplaced), &[Checker::Records], 7, 100),
     (SimBug::Shard(InjectedBug::DeleteUntilOwnTime), &[Checker::Records], 0, 5),
     (SimBug::Join(JoinBug::HideLoneDelete), &[Checker::Records], 2, 100),
@@ -359,11 +360,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::UseStalePreRead),
         "`attempt_with_a_stale_pre_read_does_not_replace_a_later_write`: \
          the later write nearly always brings the receipt along",
-    ),
-    (
-        SimBug::Join(JoinBug::TouchRevivesExpired),
-        "`i48_touch_does_not_revive_an_updated_sibling_that_has_expired`: \
-         the checkers let a failed touch extend a record after its expiry",
     ),
     (
         SimBug::Shard(InjectedBug::ReadIgnoresPromise),

@@ -498,6 +498,7 @@ fn lifetime_scenario(options: &mut SimOptions, bug: JoinBug) {
         // The expiry of a put is checked only if no update overlaps it.
         JoinBug::LastTouchUndoesPut => with_touched_records(options, 1),
         JoinBug::ExpireKeptValue => with_expiring_records(options),
+        JoinBug::TouchRevivesExpired => with_record_script(options, RecordScript::TouchAfterExpiry),
         JoinBug::HideLoneDelete | JoinBug::PurgeDeleteWithSibling => with_deleted_records(options),
         _ => with_touches(options),
     }

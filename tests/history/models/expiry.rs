@@ -38,6 +38,35 @@ impl ModelHistory {
         Ok(())
     }
 
+    /// Checks that no attribute returns after a read has found it expired. Every TTL of the record must have ended by
+    /// the time `expired_at`, or outlast the history.
+    ///
+    /// Only reads that overlap no write count, because a concurrent touch or update can still extend an attribute.
+    pub fn check_expired_fields(&self, expired_at: u64) -> Result<(), String> {
+        let reads = || {
+            self.calls.iter().filter_map(|call| match &call.action {
+                Action::ReadFields(shown) if call.began > expired_at => Some((call, shown)),
+                _ => None,
+            })
+        };
+        let writes =
+            || self.calls.iter().filter(|call| !matches!(call.action, Action::ReadFields(_) | Action::Refused(_)));
+        for (first, remaining) in reads() {
+            if !writes().all(|write| is_final_before(write, first) || first.precedes(write)) {
+                continue;
+            }
+            for (read, shown) in reads().filter(|(read, _)| first.precedes(read)) {
+                for (&field, &value) in shown {
+                    let is_new = writes().any(|write| first.precedes(write) && write.value(field) == Some(value));
+                    if !is_new && remaining.get(&field) != Some(&value) {
+                        return Err(format!("{read} shows field {field} again, which had expired before {first}"));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether `call` may have started a lifetime by the end of `read`.
     fn may_be_put(&self, call: &Call, read: &Call) -> bool {
         let is_deleted_since = |write: &Call| {

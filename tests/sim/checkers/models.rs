@@ -16,6 +16,8 @@ use crate::workload::models::options::Model;
 
 /// The number of versions that [`Model::Column`] keeps.
 pub(crate) const COLUMN_VERSIONS: u16 = 3;
+/// The documented time after the expiry of a sibling in which a touch can still revive it, in milliseconds.
+pub(crate) const CONCURRENT_TOUCH_MS: u64 = 2_000;
 
 /// One record, set, row, object, updated item or lock, with the calls of all its clients.
 #[derive(Debug)]
@@ -58,12 +60,13 @@ impl ModelKey {
         sim.stats.model_calls[self.model as usize] += history.calls.iter().filter_map(|call| call.ended).count() as u64;
         history.updates_undo_deletes = sim.options.has_upgrade();
         self.ignore_idle_touches(sim, &mut history);
-        if self.is_short_lived.get()
-            && let Some(mut late) = self.split_at_expiry(sim, &mut history)
-        {
-            self.check_with_excuses(sim, &mut late);
+        if self.is_short_lived.get() {
+            self.check_expired_fields(sim, history.clone());
+            if let Some(mut late) = self.split_at_expiry(sim, &mut history) {
+                self.check_with_excuses(sim, &mut late, |history| self.verdict(history));
+            }
         }
-        self.check_with_excuses(sim, &mut history);
+        self.check_with_excuses(sim, &mut history, |history| self.verdict(history));
         self.check_whole_record_expires(sim, &history);
     }
 
@@ -76,11 +79,24 @@ impl ModelKey {
         }
     }
 
-    fn check_with_excuses(&self, sim: &mut SimCluster, history: &mut ModelHistory) {
-        let Err(mut message) = self.verdict(history) else { return };
+    /// Checks that the attributes of a short-lived record do not return once their expiry is final on every node.
+    fn check_expired_fields(&self, sim: &mut SimCluster, mut history: ModelHistory) {
+        let expiry = history.calls[0].expiry.expect("a short-lived record starts with a TTL");
+        let behind_ms = sim.wall_clock() - sim.clock_range().earliest.as_millis();
+        let final_ms = expiry - WALL_START_MS.cast_unsigned() + behind_ms + CONCURRENT_TOUCH_MS;
+        self.check_with_excuses(sim, &mut history, |history| history.check_expired_fields(final_ms * 1_000));
+    }
+
+    fn check_with_excuses(
+        &self,
+        sim: &mut SimCluster,
+        history: &mut ModelHistory,
+        verdict: impl Fn(&ModelHistory) -> Result<(), String>,
+    ) {
+        let Err(mut message) = verdict(history) else { return };
         for &excuse in Excuse::allowed(sim) {
             self.grant(sim, excuse, history);
-            let Err(unexcused) = self.verdict(history) else {
+            let Err(unexcused) = verdict(history) else {
                 sim.stats.excuses[excuse as usize] += 1;
                 return;
             };

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::try_join;
 use quorate_history::models::{Action, Changes};
 use quorate_model::expiry::Ttl;
 use quorate_model::item_store::{Attempt, ItemStore as _, TimedItemStore as _};
@@ -13,6 +14,7 @@ use quorate_protocol::types::{Expiry, WallTime, WriteId};
 use quorate_protocol::wire::{FailureCode, PutRequest, WriteMode};
 
 use super::calls::{Application, LONG_TTL_MS, record_update, replacement};
+use crate::checkers::models::CONCURRENT_TOUCH_MS;
 use crate::workload::http::BURST_WRITES;
 use crate::workload::item_store::RequestFailed;
 
@@ -30,6 +32,8 @@ pub enum RecordScript {
     LateUuid,
     /// A record that is about to expire is updated, and then touched even if the update has failed.
     TouchAfterUpdate,
+    /// Two concurrent updates leave siblings, and the record is touched after one of them has expired.
+    TouchAfterExpiry,
 }
 
 impl Application {
@@ -41,6 +45,7 @@ impl Application {
             RecordScript::LateTouch => self.send_late_touch().await,
             RecordScript::LateUuid => self.send_late_uuid().await,
             RecordScript::TouchAfterUpdate => self.touch_after_update().await,
+            RecordScript::TouchAfterExpiry => self.touch_after_expiry().await,
         }
     }
 
@@ -98,6 +103,18 @@ impl Application {
             }
         }
         Ok(())
+    }
+
+    async fn touch_after_expiry(&mut self) -> Result<(), RequestFailed> {
+        let ttl_ms = 200;
+        self.create_expiring(ttl_ms).await?;
+        let expiry = self.expiry_within(LONG_TTL_MS);
+        try_join(self.update(1, None), self.update(2, Some(expiry))).await?;
+        self.store.sleep(Duration::from_millis(ttl_ms + CONCURRENT_TOUCH_MS)).await;
+        self.read_record().await?;
+        self.pause().await;
+        self.write_with_retries(Action::Touch).await?;
+        self.read_record().await.map(drop)
     }
 
     /// Delivers the first attempt of a write whose call has ended, and then reads the record.
