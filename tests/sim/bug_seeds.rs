@@ -204,6 +204,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Feed(FeedBug::NoExpiry), &[Checker::Feed], 0, 60),
     (SimBug::Feed(FeedBug::LossForgottenEarly), &[Checker::Feed], 7, 100),
     (SimBug::Feed(FeedBug::UnseenNodesNotCounted), &[Checker::Feed], 0, 60),
+    (SimBug::Feed(FeedBug::WriteOffIsNoLoss), &[Checker::Feed], 0, 60),
     (SimBug::Feed(FeedBug::LagOfFastestNode), &[Checker::Feed], 3, 60),
     (SimBug::Feed(FeedBug::LagIgnoresOpenEntries), &[Checker::Feed], 2, 60),
     (SimBug::Shard(InjectedBug::OnlyChangesLogged), &[Checker::Feed], 1, 60),
@@ -370,11 +371,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::RangeIgnoresPromise),
         "`copied_proposal_below_a_promise_is_not_read`: \
          as for `ReadIgnoresPromise`",
-    ),
-    (
-        SimBug::Feed(FeedBug::WriteOffIsNoLoss),
-        "`i33_each_write_off_is_one_loss`: \
-         a watch must stay stopped until a node is written off, and the two other logs of a write must be lost",
     ),
     (
         SimBug::Shard(InjectedBug::SkipLostItem),

@@ -167,7 +167,7 @@ fn feed_scenario(options: &mut SimOptions, bug: FeedBug) {
             use_script(options, FeedScript::LateQuorum);
         }
         // With N = 2, no third owner logs the writes that two lost logs hide.
-        FeedBug::NoExpiry | FeedBug::LossForgottenEarly | FeedBug::WriteOffIsNoLoss => {
+        FeedBug::NoExpiry | FeedBug::LossForgottenEarly => {
             with_watchers(options, 3, 2);
             options.nemesis.kinds = vec![Fault::DisableFeedLog];
             options.nemesis.interval_ms = 1_500;
@@ -185,6 +185,17 @@ fn feed_scenario(options: &mut SimOptions, bug: FeedBug) {
             // The checkers allow for moves if this fault is enabled. It is never injected during a script.
             options.nemesis.kinds = vec![Fault::ChangeLayout];
             options.load.think_us_max = 600_000;
+        }
+        FeedBug::WriteOffIsNoLoss => {
+            with_watchers(options, 5, 3);
+            use_script(options, FeedScript::WrittenOffOwners);
+            options.initial_nodes = options.nodes;
+            // The nodes heal only if this fault is enabled.
+            options.nemesis.kinds = vec![Fault::Outage];
+            options.nemesis.clock_skew_ms_max = 0;
+            options.purge_tick_ms = 80;
+            options.absent_ms = 500;
+            options.gossip.speed = 5;
         }
     }
 }

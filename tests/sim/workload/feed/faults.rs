@@ -1,19 +1,20 @@
 //! Faults that cost a node its feed logs, and the scripts that combine them with others in a fixed order.
 
 use super::options::FeedScript;
-use crate::cluster::SimCluster;
+use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{FaultRevert, MS, SimEvent};
-use crate::node::{SimNode, SimShard};
+use crate::node::{SimNode, SimShard, node_id};
 use crate::workload::layout_changes::AdminWorkload;
 use crate::{links, process};
 
 const A: u16 = 0;
 const B: u16 = 1;
-/// The node through which the watchers of a script read items.
+/// The node through which the watchers of [`FeedScript::LateQuorum`] read items.
 pub(super) const C: u16 = 2;
-const D: u16 = 3;
+/// The same for [`FeedScript::WrittenOffOwners`].
+pub(super) const D: u16 = 3;
 
-/// The duration of a step of [`FeedScript::UnseenMember`], which is long enough for a move.
+/// The usual duration of a step, which is long enough for a move.
 const STEP_NS: u64 = 8_000 * MS;
 /// The time by which a script begins. The nodes have verified each other by then.
 const BEGIN_NS: u64 = 1_000 * MS;
@@ -65,7 +66,7 @@ pub(super) fn step(sim: &mut SimCluster, admins: &mut AdminWorkload, script: Fee
             process::stop(sim, node_idx, "killed");
             return None;
         }
-        (FeedScript::LateQuorum | FeedScript::UnseenMember, 0) => return Some(BEGIN_NS),
+        (FeedScript::LateQuorum | FeedScript::UnseenMember | FeedScript::WrittenOffOwners, 0) => return Some(BEGIN_NS),
         // A write at A is logged there at once, completes at B much later, and does not reach C.
         (FeedScript::LateQuorum, _) => {
             turn_log_off(sim, B);
@@ -81,11 +82,18 @@ pub(super) fn step(sim: &mut SimCluster, admins: &mut AdminWorkload, script: Fee
         (FeedScript::UnseenMember, 2) => admins.assign_to(sim, &[B, C]),
         (FeedScript::UnseenMember, 3) => admins.remove_dead(sim, D, B),
         (FeedScript::UnseenMember, _) => return None,
+        (FeedScript::WrittenOffOwners, 1) => turn_log_off(sim, A),
+        (FeedScript::WrittenOffOwners, _) => {
+            let is_due =
+                |node_idx: &u16| sim.phase == RunPhase::Load && !sim.layout().is_written_off(node_id(*node_idx));
+            let victim = [B, C].into_iter().find(is_due)?;
+            process::stop(sim, victim, "dead until it is written off");
+        }
     }
     Some(STEP_NS)
 }
 
-/// Ends `script` after the last write. Returns whether the watchers must now catch up while one node is down.
+/// Ends `script` after the last write. Returns whether the watchers must now catch up while nodes are down.
 pub(super) fn finish(sim: &mut SimCluster, script: FeedScript) -> bool {
     if script == FeedScript::LateQuorum {
         // Anti-entropy would otherwise repair C, which logs that.
@@ -96,5 +104,5 @@ pub(super) fn finish(sim: &mut SimCluster, script: FeedScript) -> bool {
 
 /// Returns whether `script` keeps the watchers from running at the time `now`.
 pub(super) fn suspends_watchers(script: FeedScript, now: u64) -> bool {
-    script == FeedScript::UnseenMember && now >= BEGIN_NS
+    matches!(script, FeedScript::UnseenMember | FeedScript::WrittenOffOwners) && now >= BEGIN_NS
 }

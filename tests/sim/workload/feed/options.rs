@@ -44,6 +44,8 @@ pub enum FeedScript {
     LateQuorum,
     /// A node joins, acknowledges writes together with one that keeps no log, and is removed. No watcher runs then.
     UnseenMember,
+    /// One owner keeps no log, and two others die and are written off in turn. No watcher runs then.
+    WrittenOffOwners,
 }
 
 impl Default for FeedOptions {

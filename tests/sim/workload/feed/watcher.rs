@@ -165,7 +165,8 @@ impl Watcher {
     pub(super) fn step(&mut self, sim: &mut SimCluster) {
         if !self.is_audited && sim.options.feed.script.is_some_and(|script| faults::suspends_watchers(script, sim.now))
         {
-            self.run = None;
+            // A new run would see the write-offs before a bug can be injected, so that script only pauses the watch.
+            self.run.take_if(|_| sim.options.feed.script != Some(FeedScript::WrittenOffOwners));
             return;
         }
         if !self.is_audited && sim.phase == RunPhase::Load && sim.now >= self.fault_at {
@@ -174,7 +175,10 @@ impl Watcher {
         if sim.now < self.resume_at {
             return self.schedule(sim, self.resume_at);
         }
-        let mut run = self.run.take().unwrap_or_else(|| self.new_run(sim));
+        let mut run = match self.run.take().map_or_else(|| self.new_run(sim), Ok) {
+            Ok(run) => run,
+            Err(error) => return self.handle_error(sim, &error),
+        };
         run.store.set_time(Instant::from_nanos(sim.now), WallTime::default());
         // A node that was removed and keeps running has no current metadata.
         if sim.declared_dead == Some(run.node) {
@@ -236,9 +240,15 @@ impl Watcher {
         }
     }
 
-    fn new_run(&mut self, sim: &mut SimCluster) -> WatchRun {
+    /// Starts or resumes the watch. A cursor can expire at once, if members were written off in the meantime.
+    fn new_run(&mut self, sim: &mut SimCluster) -> Result<WatchRun, WatchError<RequestFailed>> {
         let is_late_quorum = sim.options.feed.script == Some(FeedScript::LateQuorum);
-        let node = if is_late_quorum { faults::C } else { random_member(sim) };
+        let node = match sim.options.feed.script {
+            Some(FeedScript::LateQuorum) => faults::C,
+            // A real client would not get the layout of a dead node.
+            Some(FeedScript::WrittenOffOwners) => faults::D,
+            _ => random_member(sim),
+        };
         let cluster = feed_cluster(sim, node);
         let start = if let Some(text) = &self.cursor {
             sim.stats.feed.resumptions += 1;
@@ -256,8 +266,7 @@ impl Watcher {
         store.state().scan_order = Some(ScanOrder::of(sim.layout()));
         store.state().feed_cluster = Some(cluster);
         store.state().write_time_max = write_time_max(&sim.options);
-        let watch = Watch::new(store.clone(), self.table.clone(), self.prefix.clone(), start);
-        let mut watch = watch.expect("the arguments are valid");
+        let mut watch = Watch::new(store.clone(), self.table.clone(), self.prefix.clone(), start)?;
         if self.rng.chance(500_000) {
             watch = watch.verifying_cursor();
         }
@@ -266,7 +275,7 @@ impl Watcher {
         }
         let forwards_polls = !is_late_quorum && self.rng.chance(500_000);
         let missing_shards = BTreeMap::new();
-        WatchRun { watch, store, tasks: Vec::new(), node, forwards_polls, missing_shards, has_all_items: None }
+        Ok(WatchRun { watch, store, tasks: Vec::new(), node, forwards_polls, missing_shards, has_all_items: None })
     }
 
     fn handle_checkpoint(&mut self, sim: &mut SimCluster, run: &mut WatchRun, checkpoint: &WatchCheckpoint) {
