@@ -275,6 +275,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::OwnPromiseLast), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::VoteWhileUnverified), &[Checker::Consensus, Checker::Linearizability], 50, 300),
     (SimBug::Shard(InjectedBug::RecoverFromOneOwner), &[Checker::Consensus, Checker::Linearizability], 6, 300),
+    (SimBug::Shard(InjectedBug::RecoverInOnePass), &[Checker::Consensus, Checker::Linearizability], 1, 100),
     (SimBug::Shard(InjectedBug::JoinDropsPromise), &[Checker::Consensus, Checker::Convergence], 11, 300),
     (SimBug::Shard(InjectedBug::PurgeRecentPromise), &[Checker::Consensus], 13, 60),
     (SimBug::Shard(InjectedBug::IgnoreMajorityLoss), &[Checker::Consensus, Checker::Linearizability], 0, 60),
@@ -381,11 +382,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::TrustUnconfirmedOwner),
         "`recovery_waits_for_an_owner_whose_disk_is_unconfirmed`: \
          the simulator never restores a volume snapshot that peers can detect",
-    ),
-    (
-        SimBug::Shard(InjectedBug::RecoverInOnePass),
-        "`i17_vote_for_a_proposal_that_its_proposer_loses_comes_back`: \
-         a voter must lose its data and exchange with one owner while the `Accept` is on its way there",
     ),
     (
         SimBug::Shard(InjectedBug::RecoverFromLaterEpoch),

@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::disk::PendingRead;
 use crate::input::SimShardId;
+use crate::lost_proposal::LossStep;
 use crate::network::{ControlMessage, InFlightFrame, LinkId};
 
 /// One millisecond in nanoseconds, the unit of virtual time.
@@ -100,6 +101,8 @@ pub(crate) enum FaultRevert {
     WrongVerdicts([u16; 2]),
     /// Lets a restarted node sample the other clocks.
     DelayClockSamples,
+    /// Continues `Fault::LoseProposal` with this step.
+    LoseProposal(LossStep),
     /// Stops the second process that runs on a copy of a node's disk. With `keep_clone`, the node continues on that
     /// copy.
     ClonedNode {

@@ -39,6 +39,7 @@
 //! | `upgrades` | Nodes of two releases, rollbacks, and the enabling of a format level |
 //! | `sites` | Links between sites with distance, rate and queues, and the scenarios that measure their cost |
 //! | `degraded` | The limit on faults that destroy data, and the detection of their repair |
+//! | `lost_votes`, `lost_proposal` | Faults that take votes from linearizable items |
 //! | `bad_blocks`, `remedies` | Unreadable records, and an operator who obeys the stop check |
 //! | `healing`, `long_outages`, `write_offs` | Out nodes, their return at every stage, and their write-off |
 //! | `workload` | Simulated clients and administrators |
@@ -76,6 +77,7 @@ mod healing;
 mod input;
 mod links;
 mod long_outages;
+mod lost_proposal;
 mod lost_votes;
 mod nemesis;
 mod network;

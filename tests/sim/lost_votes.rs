@@ -28,7 +28,7 @@ const ORDINARY_SHARE: u32 = 30_000;
 const ISOLATION_NS_MAX: u64 = 300 * MS;
 
 /// Returns whether the checkers of a run can tell a correct outcome of `fault` from a wrong one.
-fn is_suitable(options: &SimOptions, fault: Fault) -> bool {
+pub(crate) fn is_suitable(options: &SimOptions, fault: Fault) -> bool {
     let load = &options.load;
     let has_only_registers = load.operations == 0
         && load.object_clients == 0

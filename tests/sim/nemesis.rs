@@ -19,8 +19,8 @@ use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
 use crate::{
-    addresses, bad_blocks, cloned_node, degraded, gossip, healing, links, long_outages, lost_votes, pauses, process,
-    purge, recheck_script, sites, upgrades,
+    addresses, bad_blocks, cloned_node, degraded, gossip, healing, links, long_outages, lost_proposal, lost_votes,
+    pauses, process, purge, recheck_script, sites, upgrades,
 };
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
@@ -204,6 +204,7 @@ pub(crate) fn inject_fault(
             let node_idx = sim.options.nemesis.only_wrong_clock.unwrap_or(node_idx);
             sim.nodes[usize::from(node_idx)].pending_isolation_ns = Some(duration_ns);
         }
+        Fault::LoseProposal => lost_proposal::start(sim, duration_ns),
         Fault::ClockJump => jump_clock(sim, node_idx),
     }
 }
@@ -229,7 +230,8 @@ fn peers(sim: &SimCluster, node_idx: u16) -> impl Iterator<Item = u16> + use<> {
     (0..sim.options.nodes).filter(move |peer| *peer != node_idx)
 }
 
-fn isolate(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+/// Injects [`Fault::Isolate`].
+pub(crate) fn isolate(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
     let cuts = peers(sim, node_idx).flat_map(|peer| [(node_idx, peer), (peer, node_idx)]).collect();
     cut_for(sim, cuts, duration_ns);
 }
@@ -312,6 +314,7 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
         FaultRevert::ShortRollback(victim) => lost_votes::roll_back(sim, victim),
         FaultRevert::WrongVerdicts(suspects) => gossip::end_wrong_verdicts(sim, suspects),
         FaultRevert::DelayClockSamples => sim.exchange_clocks(),
+        FaultRevert::LoseProposal(step) => lost_proposal::step(sim, step),
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
         FaultRevert::SlowDisk(node_idx) => set_disk_slowdown(&mut sim.nodes[usize::from(node_idx)], 1),
     }

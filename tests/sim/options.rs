@@ -436,11 +436,13 @@ pub enum Fault {
     DelayClockSamples,
     /// Like `Isolate`, but it begins when the node has stored one of its next writes and has not sent it yet.
     StrandWrite,
+    /// A chosen proposal is lost by its proposer and by one of its two voters. See `lost_proposal`.
+    LoseProposal,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 49] = [
+    pub const ALL: [Self; 50] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -490,6 +492,7 @@ impl Fault {
         Self::WrongVerdicts,
         Self::DelayClockSamples,
         Self::StrandWrite,
+        Self::LoseProposal,
     ];
 }
 
@@ -974,7 +977,8 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::LongOutage
         | Fault::WrongVerdicts
         | Fault::DelayClockSamples
-        | Fault::StrandWrite => false,
+        | Fault::StrandWrite
+        | Fault::LoseProposal => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

@@ -758,6 +758,7 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (300, 1_500);
             (options.load.registers.active_items, options.load.think_us_max) = (6, 300_000);
         }
+        InjectedBug::RecoverInOnePass => with_lost_proposal(options),
         InjectedBug::VoteAfterUncleanStart => with_registers(options, &[Fault::ShortRollback]),
         InjectedBug::CountUncheckedCopy => {
             options.disable_faults();
@@ -813,6 +814,25 @@ fn with_wrong_clock(options: &mut SimOptions, kind: Fault) {
     options.load.registers.expiring = 1_000_000;
     options.nemesis.clock_skew_ms_max = 5_000;
     options.nemesis.only_wrong_clock = Some(0);
+}
+
+/// Configures a few register clients that rarely compete, and wait long enough for a delayed `Accept`.
+fn with_lost_proposal(options: &mut SimOptions) {
+    with_registers(options, &[Fault::LoseProposal]);
+    options.durability = Durability::Sync;
+    options.nemesis.duration_ms_max = 1_500;
+    options.gossip.speed = 1;
+    options.disk.async_read = 0;
+    options.disk.read_us_max = 200;
+    options.disk.sync_us_max = 300;
+    options.load.budget_ms_min = 5_000;
+    options.load.budget_ms_max = 5_000;
+    let registers = &mut options.load.registers;
+    registers.clients = 2;
+    registers.active_items = 6;
+    registers.duration_ms_max = 20_000;
+    registers.reads = 200_000;
+    registers.stalled = 0;
 }
 
 /// Spreads the register clients over so many items that the purge horizon passes their values.
