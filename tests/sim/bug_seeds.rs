@@ -351,7 +351,7 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
         SimBug::Shard(InjectedBug::KeepActorAfterIsolation),
         "`i1_resumed_process_repeats_no_dot_once_all_links_have_broken`: \
-         the simulator never restores the memory of a process",
+         the simulator cannot restore the memory of a process, because a running `Shard` cannot be copied",
     ),
     (
         SimBug::AcceptUnknownEpochs,
