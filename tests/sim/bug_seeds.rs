@@ -110,16 +110,21 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::PatchClosesReceipts), &[Checker::Siblings], 1, 60),
     (SimBug::Shard(InjectedBug::DropEveryDuplicate), &[Checker::Siblings], 29, 400),
     (SimBug::Shard(InjectedBug::StampBelowPreRead), &[Checker::Records], 1, 200),
+    (SimBug::Shard(InjectedBug::StampByOwnClock), &[Checker::BlackBox], 6, 100),
+    (SimBug::Shard(InjectedBug::ApplyForgottenUuid), &[Checker::Records], 0, 5),
     (SimBug::NewCallerOnRetry, &[Checker::Objects], 0, 60),
     // I47 (one node cannot make a quorum sloppy).
     (SimBug::Shard(InjectedBug::CoordinatorDecidesAlone), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::WitnessDecidesAlone), &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::ProbeTrustsDetector), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::UncheckedWithoutWitness), &[Checker::BlackBox, Checker::Siblings], 1, 60),
     (SimBug::Shard(InjectedBug::ReadWithoutWitness), &[Checker::BlackBox, Checker::AckedWrites], 16, 200),
     (SimBug::Shard(InjectedBug::WriteBackWithoutWitness), &[Checker::Sessions], 2, 200),
+    (SimBug::Shard(InjectedBug::BlindUpdateWithQuorum), &[Checker::Records], 0, 60),
     // Touches and restoring puts.
     (SimBug::Shard(InjectedBug::TouchMintsDot), &[Checker::Siblings], 0, 60),
     (SimBug::Shard(InjectedBug::TouchWithoutPreRead), &[Checker::BlackBox], 1, 100),
+    (SimBug::Shard(InjectedBug::AbsentTouchWithoutReceipt), &[Checker::Records], 0, 5),
     (SimBug::Join(JoinBug::TombstoneAlwaysWins), &[Checker::BlackBox, Checker::Durability], 17, 200),
     (SimBug::Join(JoinBug::LatestExpiryWins), &[Checker::BlackBox, Checker::Durability], 0, 100),
     (SimBug::Join(JoinBug::KnownDotHidesTouch), &[Checker::BlackBox, Checker::Durability], 0, 100),
@@ -199,6 +204,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Feed(FeedBug::NoExpiry), &[Checker::Feed], 0, 60),
     (SimBug::Feed(FeedBug::LossForgottenEarly), &[Checker::Feed], 7, 100),
     (SimBug::Feed(FeedBug::UnseenNodesNotCounted), &[Checker::Feed], 0, 60),
+    (SimBug::Feed(FeedBug::WriteOffIsNoLoss), &[Checker::Feed], 0, 60),
     (SimBug::Feed(FeedBug::LagOfFastestNode), &[Checker::Feed], 3, 60),
     (SimBug::Feed(FeedBug::LagIgnoresOpenEntries), &[Checker::Feed], 2, 60),
     (SimBug::Shard(InjectedBug::OnlyChangesLogged), &[Checker::Feed], 1, 60),
@@ -208,7 +214,10 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::AnyUseIsRetry), &[Checker::Records], 5, 60),
     (SimBug::Join(JoinBug::IgnoreLastTouch), &[Checker::Records], 0, 100),
     (SimBug::Join(JoinBug::LastTouchUndoesPut), &[Checker::Records], 4, 100),
+    (SimBug::Join(JoinBug::ExpireKeptValue), &[Checker::AckedWrites, Checker::Records], 0, 60),
+    (SimBug::Join(JoinBug::TouchRevivesExpired), &[Checker::Records], 0, 5),
     (SimBug::Shard(InjectedBug::DeleteForgetsReplaced), &[Checker::Records], 7, 100),
+    (SimBug::Shard(InjectedBug::DeleteUntilOwnTime), &[Checker::Records], 0, 5),
     (SimBug::Join(JoinBug::HideLoneDelete), &[Checker::Records], 2, 100),
     (SimBug::Join(JoinBug::PurgeDeleteWithSibling), &[Checker::Records], 1, 100),
     (SimBug::KeepRemovedValue, &[Checker::Sets], 0, 60),
@@ -257,6 +266,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ExpireWithoutWrite), &[Checker::Consensus, Checker::Linearizability], 1, 60),
     (SimBug::Shard(InjectedBug::StartTtlByOwnClock), &[Checker::Linearizability], 1, 60),
     (SimBug::Shard(InjectedBug::EndTtlByOwnClock), &[Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::TrustUnsampledClock), &[Checker::Linearizability], 2, 60),
     (SimBug::Shard(InjectedBug::ForwardWithoutDeadline), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 24, 600),
     (SimBug::Shard(InjectedBug::BallotBelowCut), &[Checker::Consensus, Checker::Durability], 0, 60),
@@ -265,6 +275,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::OwnPromiseLast), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::VoteWhileUnverified), &[Checker::Consensus, Checker::Linearizability], 50, 300),
     (SimBug::Shard(InjectedBug::RecoverFromOneOwner), &[Checker::Consensus, Checker::Linearizability], 6, 300),
+    (SimBug::Shard(InjectedBug::RecoverInOnePass), &[Checker::Consensus, Checker::Linearizability], 1, 100),
     (SimBug::Shard(InjectedBug::JoinDropsPromise), &[Checker::Consensus, Checker::Convergence], 11, 300),
     (SimBug::Shard(InjectedBug::PurgeRecentPromise), &[Checker::Consensus], 13, 60),
     (SimBug::Shard(InjectedBug::IgnoreMajorityLoss), &[Checker::Consensus, Checker::Linearizability], 0, 60),
@@ -340,17 +351,7 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
         SimBug::Shard(InjectedBug::KeepActorAfterIsolation),
         "`i1_resumed_process_repeats_no_dot_once_all_links_have_broken`: \
-         the simulator never restores the memory of a process",
-    ),
-    (
-        SimBug::Shard(InjectedBug::DeleteUntilOwnTime),
-        "`i49_delete_with_an_old_context_spares_later_writes`: \
-         simulated clients delete a record without a context, so an unseen update is concurrent and may lose",
-    ),
-    (
-        SimBug::Join(JoinBug::ExpireKeptValue),
-        "`i48_only_copy_of_an_update_outlives_its_expiry_until_the_horizon_passes_it`: \
-         a coordinator must be cut off between storing an update and sending it, just before the record's first touch",
+         the simulator cannot restore the memory of a process, because a running `Shard` cannot be copied",
     ),
     (
         SimBug::AcceptUnknownEpochs,
@@ -363,41 +364,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          the later write nearly always brings the receipt along",
     ),
     (
-        SimBug::Shard(InjectedBug::ApplyForgottenUuid),
-        "`i3_uuid_whose_receipt_is_gone_does_not_undo_a_delete`: \
-         simulated clients send no UUIDs, and stop retrying before a purge",
-    ),
-    (
-        SimBug::Shard(InjectedBug::AbsentTouchWithoutReceipt),
-        "`i3_late_touch_spares_a_value_that_its_retry_has_not_found`: \
-         the checkers let the attempts of a repeated touch take effect at any time",
-    ),
-    (
-        SimBug::Shard(InjectedBug::StampByOwnClock),
-        "`i3_delayed_attempt_of_a_fast_node_does_not_outrank_a_later_write`: \
-         the node with the fast clock must be cut off between the pre-read of an attempt and its replication",
-    ),
-    (
-        SimBug::Join(JoinBug::TouchRevivesExpired),
-        "`i48_touch_does_not_revive_an_updated_sibling_that_has_expired`: \
-         the checkers let a failed touch extend a record after its expiry",
-    ),
-    (
-        SimBug::Shard(InjectedBug::ProbeTrustsDetector),
-        "`i47_wrong_suspicions_of_healthy_owners_do_not_make_a_put_sloppy`: \
-         two nodes must adopt the same wrong suspicions of two owners at once",
-    ),
-    (
-        SimBug::Shard(InjectedBug::BlindUpdateWithQuorum),
-        "`i47_update_that_has_not_read_is_refused_if_a_quorum_is_reachable`: \
-         such an update loses only the expiry of its record",
-    ),
-    (
-        SimBug::Shard(InjectedBug::TrustUnsampledClock),
-        "`i50_node_without_a_clock_sample_leaves_ttls_to_other_owners`: \
-         a simulated node has its clock samples from the start",
-    ),
-    (
         SimBug::Shard(InjectedBug::ReadIgnoresPromise),
         "`copied_proposal_below_a_promise_is_not_read`: \
          anti-entropy must copy an outbid proposal between the two phases of another round",
@@ -408,11 +374,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          as for `ReadIgnoresPromise`",
     ),
     (
-        SimBug::Feed(FeedBug::WriteOffIsNoLoss),
-        "`i33_each_write_off_is_one_loss`: \
-         a watch must stay stopped until a node is written off, and the two other logs of a write must be lost",
-    ),
-    (
         SimBug::Shard(InjectedBug::SkipLostItem),
         "`i39_lost_item_stops_no_move_or_purge_and_is_never_absent`: \
          the simulator moves no partition after a majority has lost data",
@@ -421,11 +382,6 @@ pub const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::TrustUnconfirmedOwner),
         "`recovery_waits_for_an_owner_whose_disk_is_unconfirmed`: \
          the simulator never restores a volume snapshot that peers can detect",
-    ),
-    (
-        SimBug::Shard(InjectedBug::RecoverInOnePass),
-        "`i17_vote_for_a_proposal_that_its_proposer_loses_comes_back`: \
-         a voter must lose its data and exchange with one owner while the `Accept` is on its way there",
     ),
     (
         SimBug::Shard(InjectedBug::RecoverFromLaterEpoch),

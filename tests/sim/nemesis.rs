@@ -19,12 +19,15 @@ use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
 use crate::{
-    addresses, bad_blocks, cloned_node, degraded, healing, links, long_outages, lost_votes, pauses, process, purge,
-    recheck_script, sites, upgrades,
+    addresses, bad_blocks, cloned_node, degraded, gossip, healing, links, long_outages, lost_proposal, lost_votes,
+    pauses, process, purge, recheck_script, sites, upgrades,
 };
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
 const RECONNECT_MS_MAX: u64 = 500;
+/// The probability that [`Fault::StrandWrite`] strikes a write, in parts per million. It would otherwise always strike
+/// the first write of a burst.
+const STRAND_CHANCE: u32 = 300_000;
 
 /// Injects one random fault and schedules the next.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
@@ -62,6 +65,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
                 | Fault::LoseSite
                 | Fault::Outage
                 | Fault::LongOutage
+                | Fault::DelayClockSamples
         ))
     {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
@@ -194,6 +198,13 @@ pub(crate) fn inject_fault(
             set_disk_slowdown(&mut sim.nodes[at], sim.nemesis_rng.between(2, 100));
             schedule_revert(sim, duration_ns, FaultRevert::SlowDisk(node_idx));
         }
+        Fault::WrongVerdicts => gossip::start_wrong_verdicts(sim, duration_ns),
+        Fault::DelayClockSamples => delay_clock_samples(sim, node_idx, duration_ns),
+        Fault::StrandWrite => {
+            let node_idx = sim.options.nemesis.only_wrong_clock.unwrap_or(node_idx);
+            sim.nodes[usize::from(node_idx)].pending_isolation_ns = Some(duration_ns);
+        }
+        Fault::LoseProposal => lost_proposal::start(sim, duration_ns),
         Fault::ClockJump => jump_clock(sim, node_idx),
     }
 }
@@ -206,13 +217,34 @@ fn jump_clock(sim: &mut SimCluster, node_idx: u16) {
     sim.exchange_clocks();
 }
 
+/// Injects [`Fault::DelayClockSamples`].
+fn delay_clock_samples(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+    process::stop_cleanly(sim, node_idx);
+    process::stop(sim, node_idx, "it restarts without clock samples");
+    sim.nodes[usize::from(node_idx)].clock_samples_lost_until = sim.now + duration_ns;
+    sim.events.push(sim.now + MS, SimEvent::Start { node: node_idx });
+    schedule_revert(sim, duration_ns, FaultRevert::DelayClockSamples);
+}
+
 fn peers(sim: &SimCluster, node_idx: u16) -> impl Iterator<Item = u16> + use<> {
     (0..sim.options.nodes).filter(move |peer| *peer != node_idx)
 }
 
-fn isolate(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+/// Injects [`Fault::Isolate`].
+pub(crate) fn isolate(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
     let cuts = peers(sim, node_idx).flat_map(|peer| [(node_idx, peer), (peer, node_idx)]).collect();
     cut_for(sim, cuts, duration_ns);
+}
+
+/// May begin a pending [`Fault::StrandWrite`], if the node's latest commit has added a version.
+pub(crate) fn strand_write(sim: &mut SimCluster, node_idx: u16) {
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    let Some(duration_ns) = node.pending_isolation_ns else { return };
+    if sim.phase == RunPhase::Load && !sim.oracle.newest.is_empty() && sim.nemesis_rng.chance(STRAND_CHANCE) {
+        node.pending_isolation_ns = None;
+        sim.log(|| format!("n{} is isolated before it sends its write", node_idx + 1));
+        isolate(sim, node_idx, duration_ns);
+    }
 }
 
 /// Injects [`Fault::Disconnect`].
@@ -280,6 +312,9 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
         FaultRevert::FeedLogOff(node_idx) => feed::faults::enable_log(sim, node_idx),
         FaultRevert::LoseMajority(victims) => lost_votes::lose_majority(sim, &victims),
         FaultRevert::ShortRollback(victim) => lost_votes::roll_back(sim, victim),
+        FaultRevert::WrongVerdicts(suspects) => gossip::end_wrong_verdicts(sim, suspects),
+        FaultRevert::DelayClockSamples => sim.exchange_clocks(),
+        FaultRevert::LoseProposal(step) => lost_proposal::step(sim, step),
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
         FaultRevert::SlowDisk(node_idx) => set_disk_slowdown(&mut sim.nodes[usize::from(node_idx)], 1),
     }

@@ -70,12 +70,16 @@ pub(crate) struct SimNode {
     pub(crate) paused_until: u64,
     /// The time until which the requests of clients wait in TCP. Their timeouts start only when they arrive.
     pub(crate) requests_held_until: u64,
+    /// The duration of the isolation that `Fault::StrandWrite` has yet to begin.
+    pub(crate) pending_isolation_ns: Option<u64>,
     /// The time at which the latest response from a peer arrived.
     pub(crate) last_response_at: u64,
     /// The factor by which the node's event-loop turns are slowed down.
     pub(crate) slowdown: u64,
     pub(crate) wall_offset_ms: i64,
     pub(crate) drift_ppm: i64,
+    /// The time until which the node takes no sample of another node's clock.
+    pub(crate) clock_samples_lost_until: u64,
     /// The disk rollback detector, which decides whether the node counts toward read quorums. `None` while the node is
     /// stopped.
     pub(crate) epoch_tracker: Option<EpochTracker>,
@@ -129,10 +133,12 @@ impl SimNode {
             stopped_at: 0,
             paused_until: 0,
             requests_held_until: 0,
+            pending_isolation_ns: None,
             last_response_at: 0,
             slowdown: 1,
             wall_offset_ms: offset,
             drift_ppm: if wall_ms_max == 0 { 0 } else { drift_ppm },
+            clock_samples_lost_until: 0,
             epoch_tracker: None,
             kernel_boot: 0,
             degraded_at: None,

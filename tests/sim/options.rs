@@ -430,11 +430,19 @@ pub enum Fault {
     ChangeReplicas,
     /// Like `Outage`, but it can last until the node is written off. See `long_outages`.
     LongOutage,
+    /// All nodes take two healthy ones for unreachable, as if a node that was cut off had spread its verdicts.
+    WrongVerdicts,
+    /// A node restarts, and serves for a while before it has sampled any other node's clock.
+    DelayClockSamples,
+    /// Like `Isolate`, but it begins when the node has stored one of its next writes and has not sent it yet.
+    StrandWrite,
+    /// A chosen proposal is lost by its proposer and by one of its two voters. See `lost_proposal`.
+    LoseProposal,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 46] = [
+    pub const ALL: [Self; 50] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -481,6 +489,10 @@ impl Fault {
         Self::Outage,
         Self::ChangeReplicas,
         Self::LongOutage,
+        Self::WrongVerdicts,
+        Self::DelayClockSamples,
+        Self::StrandWrite,
+        Self::LoseProposal,
     ];
 }
 
@@ -962,7 +974,11 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::BadBlocks
         | Fault::Outage
         | Fault::ChangeReplicas
-        | Fault::LongOutage => false,
+        | Fault::LongOutage
+        | Fault::WrongVerdicts
+        | Fault::DelayClockSamples
+        | Fault::StrandWrite
+        | Fault::LoseProposal => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

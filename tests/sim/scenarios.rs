@@ -19,6 +19,7 @@ use crate::workload::dynamodb::options::DynamoDbScenario;
 use crate::workload::feed::options::{FeedOptions, FeedScript, use_script};
 use crate::workload::http::{HttpOptions, IdStyle};
 use crate::workload::models::options::{Model, ModelOptions, add_clients};
+use crate::workload::models::scripts::RecordScript;
 use crate::workload::{backups, dynamodb, registers, versions};
 
 /// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
@@ -166,7 +167,7 @@ fn feed_scenario(options: &mut SimOptions, bug: FeedBug) {
             use_script(options, FeedScript::LateQuorum);
         }
         // With N = 2, no third owner logs the writes that two lost logs hide.
-        FeedBug::NoExpiry | FeedBug::LossForgottenEarly | FeedBug::WriteOffIsNoLoss => {
+        FeedBug::NoExpiry | FeedBug::LossForgottenEarly => {
             with_watchers(options, 3, 2);
             options.nemesis.kinds = vec![Fault::DisableFeedLog];
             options.nemesis.interval_ms = 1_500;
@@ -184,6 +185,17 @@ fn feed_scenario(options: &mut SimOptions, bug: FeedBug) {
             // The checkers allow for moves if this fault is enabled. It is never injected during a script.
             options.nemesis.kinds = vec![Fault::ChangeLayout];
             options.load.think_us_max = 600_000;
+        }
+        FeedBug::WriteOffIsNoLoss => {
+            with_watchers(options, 5, 3);
+            use_script(options, FeedScript::WrittenOffOwners);
+            options.initial_nodes = options.nodes;
+            // The nodes heal only if this fault is enabled.
+            options.nemesis.kinds = vec![Fault::Outage];
+            options.nemesis.clock_skew_ms_max = 0;
+            options.purge_tick_ms = 80;
+            options.absent_ms = 500;
+            options.gossip.speed = 5;
         }
     }
 }
@@ -404,6 +416,18 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_http_clients(options, &[Fault::Freeze], 3);
             options.load.http.iter_mut().for_each(|http| http.clock_error_ms_max = 5_000);
         }
+        // An attempt stays on the node with the wrong clock until its retry has been overwritten.
+        InjectedBug::StampByOwnClock => {
+            with_http_clients(options, &[Fault::StrandWrite], 3);
+            options.nemesis.clock_skew_ms_max = 60_000;
+            options.nemesis.only_wrong_clock = Some(0);
+            options.nemesis.interval_ms = 500;
+            options.nemesis.duration_ms_max = 500;
+            options.load.sloppy = 0;
+            options.load.operations = 2_000;
+            options.load.budget_ms_min = 20;
+            options.load.budget_ms_max = 50;
+        }
         InjectedBug::WriteAlone | InjectedBug::KeepReceiptsOpen => {
             with_http_clients(options, &[Fault::Isolate], 3);
             options.load.sloppy = 1_000_000;
@@ -417,6 +441,11 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             options.load.models.reused_ids = 200_000;
         }
         InjectedBug::DeleteForgetsReplaced => with_deleted_records(options),
+        InjectedBug::DeleteUntilOwnTime => with_record_script(options, RecordScript::DeleteWithOldContext),
+        InjectedBug::ApplyForgottenUuid => {
+            with_record_script(options, RecordScript::LateUuid);
+            options.log_bytes_max = 2_000;
+        }
         InjectedBug::PatchClosesReceipts => with_http_model(options, Model::Record),
         // Updates and replacements race at coordinators whose clocks differ.
         InjectedBug::StampBelowPreRead => {
@@ -445,6 +474,7 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
 fn touch_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         InjectedBug::TouchMintsDot | InjectedBug::TouchWithoutPreRead => with_touches(options),
+        InjectedBug::AbsentTouchWithoutReceipt => with_record_script(options, RecordScript::LateTouch),
         // A value has expired for the coordinator of its delete, but not for that of a touch.
         InjectedBug::DeleteSkipsExpired => {
             with_touches(options);
@@ -479,6 +509,7 @@ fn lifetime_scenario(options: &mut SimOptions, bug: JoinBug) {
         // The expiry of a put is checked only if no update overlaps it.
         JoinBug::LastTouchUndoesPut => with_touched_records(options, 1),
         JoinBug::ExpireKeptValue => with_expiring_records(options),
+        JoinBug::TouchRevivesExpired => with_record_script(options, RecordScript::TouchAfterExpiry),
         JoinBug::HideLoneDelete | JoinBug::PurgeDeleteWithSibling => with_deleted_records(options),
         _ => with_touches(options),
     }
@@ -498,6 +529,21 @@ fn with_purged_records(options: &mut SimOptions, kinds: &[Fault]) {
     models.burst_interval_ms = 1_000;
 }
 
+/// Configures three fast nodes without faults, and clients that repeat `script` with one attempt of each request.
+fn with_record_script(options: &mut SimOptions, script: RecordScript) {
+    with_purged_records(options, &[]);
+    options.purge_tick_ms = 5_000;
+    options.disk.read_us_max = 200;
+    options.disk.sync_us_max = 300;
+    let load = &mut options.load;
+    load.attempts_max = 1;
+    load.budget_ms_min = 50;
+    load.budget_ms_max = 50;
+    load.models.script = Some(script);
+    load.models.clients = 2;
+    load.models.duration_ms = 4_000;
+}
+
 fn with_touched_records(options: &mut SimOptions, clients: u16) {
     with_purged_records(options, &[]);
     options.load.models.clients = clients;
@@ -507,11 +553,11 @@ fn with_touched_records(options: &mut SimOptions, clients: u16) {
 
 /// Configures records that expire on a node that has missed their touch.
 fn with_expiring_records(options: &mut SimOptions) {
-    with_purged_records(options, &[Fault::Isolate]);
-    options.network.loss = 100_000;
-    options.load.models.removals = 0;
-    options.load.models.expiring = 0;
-    options.load.models.short_lived = 1_000_000;
+    with_record_script(options, RecordScript::TouchAfterUpdate);
+    options.nemesis.kinds = vec![Fault::StrandWrite];
+    options.nemesis.interval_ms = 2_000;
+    options.nemesis.lull_ms = 0;
+    options.load.models.duration_ms = 20_000;
 }
 
 fn with_deleted_records(options: &mut SimOptions) {
@@ -700,12 +746,8 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             options.network.straggle = 300_000;
             options.load.registers.reads = 0;
         }
-        InjectedBug::StartTtlByOwnClock | InjectedBug::EndTtlByOwnClock => {
-            with_registers(options, &[Fault::ClockJump]);
-            options.load.registers.expiring = 1_000_000;
-            options.nemesis.clock_skew_ms_max = 5_000;
-            options.nemesis.only_wrong_clock = Some(0);
-        }
+        InjectedBug::StartTtlByOwnClock | InjectedBug::EndTtlByOwnClock => with_wrong_clock(options, Fault::ClockJump),
+        InjectedBug::TrustUnsampledClock => with_wrong_clock(options, Fault::DelayClockSamples),
         // With N = 1, different replica sets have no common owner.
         InjectedBug::VoteCurrentSetOnly => {
             with_registers(options, &[]);
@@ -716,6 +758,7 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (300, 1_500);
             (options.load.registers.active_items, options.load.think_us_max) = (6, 300_000);
         }
+        InjectedBug::RecoverInOnePass => with_lost_proposal(options),
         InjectedBug::VoteAfterUncleanStart => with_registers(options, &[Fault::ShortRollback]),
         InjectedBug::CountUncheckedCopy => {
             options.disable_faults();
@@ -763,6 +806,33 @@ fn with_registers(options: &mut SimOptions, kinds: &[Fault]) {
     options.remove_ordinary_clients();
     let registers = &mut options.load.registers;
     (registers.clients, registers.active_items, registers.routed, registers.stalled) = (8, 1, 0, 200_000);
+}
+
+/// Configures linearizable items with TTLs, one node whose clock is wrong, and only the given fault.
+fn with_wrong_clock(options: &mut SimOptions, kind: Fault) {
+    with_registers(options, &[kind]);
+    options.load.registers.expiring = 1_000_000;
+    options.nemesis.clock_skew_ms_max = 5_000;
+    options.nemesis.only_wrong_clock = Some(0);
+}
+
+/// Configures a few register clients that rarely compete, and wait long enough for a delayed `Accept`.
+fn with_lost_proposal(options: &mut SimOptions) {
+    with_registers(options, &[Fault::LoseProposal]);
+    options.durability = Durability::Sync;
+    options.nemesis.duration_ms_max = 1_500;
+    options.gossip.speed = 1;
+    options.disk.async_read = 0;
+    options.disk.read_us_max = 200;
+    options.disk.sync_us_max = 300;
+    options.load.budget_ms_min = 5_000;
+    options.load.budget_ms_max = 5_000;
+    let registers = &mut options.load.registers;
+    registers.clients = 2;
+    registers.active_items = 6;
+    registers.duration_ms_max = 20_000;
+    registers.reads = 200_000;
+    registers.stalled = 0;
 }
 
 /// Spreads the register clients over so many items that the purge horizon passes their values.

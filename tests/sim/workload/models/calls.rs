@@ -41,7 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of attempts of a write with an ID that an HTTP client makes.
 const ATTEMPTS_MAX: u32 = 4;
 /// The range of the TTLs of records that outlive the run, in milliseconds.
-const LONG_TTL_MS: (u64, u64) = (86_400_000, 172_800_000);
+pub(super) const LONG_TTL_MS: (u64, u64) = (86_400_000, 172_800_000);
 /// The interval at which the holder of a lock checks its lease.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -69,6 +69,9 @@ pub(super) struct Application {
 impl Application {
     /// Makes a random call.
     pub(super) async fn call(mut self) -> Result<(), RequestFailed> {
+        if let Some(script) = self.options.load.models.script {
+            return self.run_script(script).await;
+        }
         let model = self.key.model;
         match model {
             Model::Lock => self.hold_lock(Duration::from_secs(1)).await,
@@ -90,15 +93,8 @@ impl Application {
         let began = self.now();
         let page_size = self.rng.pick(&[2, 100]);
         let address = self.key.address.clone();
-        let mut expiry = None;
         let action = match self.key.model {
-            Model::Record => {
-                let read = self.store.get(self.quorum().get(address)).await?;
-                let attributes = Attributes::read_item(&read.versions, &read.token)?.unwrap_or_default();
-                expiry = attributes.expires_at().map(WallTime::as_millis);
-                let fields = attributes.iter().map(|(name, value)| (parse(name), parse(value.as_json())));
-                Action::ReadFields(fields.collect())
-            }
+            Model::Record => return self.read_record().await.map(drop),
             Model::Set => Action::ReadFields(self.read_set(page_size).await?),
             Model::Row => {
                 let cells = self.read_row(page_size).await?;
@@ -114,8 +110,24 @@ impl Application {
             }
             Model::Lock => return self.hold_lock(TIMEOUT).await,
         };
-        self.end(self.begin_with_expiry(action, expiry, began));
+        self.end(self.begin(action, began));
         Ok(())
+    }
+
+    /// Reads the record, and returns the context token.
+    pub(super) async fn read_record(&self) -> Result<Bytes, RequestFailed> {
+        let began = self.now();
+        let read = self.store.get(self.quorum().get(self.key.address.clone())).await?;
+        let attributes = Attributes::read_item(&read.versions, &read.token)?.unwrap_or_default();
+        let fields = attributes.iter().map(|(name, value)| (parse(name), parse(value.as_json())));
+        let expiry = attributes.expires_at();
+        let call = self.begin_with_expiry(Action::ReadFields(fields.collect()), expiry.map(WallTime::as_millis), began);
+        self.end(call);
+        let remaining = read.versions.iter().filter(|version| expiry.is_some_and(|end| version.is_live(end)));
+        if Attributes::read_item(remaining, &read.token)?.is_some_and(|record| !record.is_empty()) {
+            self.key.outlived_read.set(Some(call));
+        }
+        Ok(read.token)
     }
 
     /// Returns whether the run has format level 5 throughout. Below it, an update can undo a touch, and reuse a write
@@ -131,7 +143,7 @@ impl Application {
     }
 
     /// Returns a random expiry time whose TTL is in this range of milliseconds.
-    fn expiry_within(&mut self, (min, max): (u64, u64)) -> u64 {
+    pub(super) fn expiry_within(&mut self, (min, max): (u64, u64)) -> u64 {
         WALL_START_MS.cast_unsigned() + self.now() / 1_000 + self.rng.between(min, max)
     }
 
@@ -207,7 +219,7 @@ impl Application {
     }
 
     /// Makes one call, and returns whether it was acknowledged on a retry.
-    async fn write_with_retries(&mut self, action: Action) -> Result<bool, RequestFailed> {
+    pub(super) async fn write_with_retries(&mut self, action: Action) -> Result<bool, RequestFailed> {
         let has_ttl = match action {
             Action::Touch => true,
             Action::Write(_) => self.chance_of_ttl(2 * self.options.load.models.expiring),
@@ -219,7 +231,7 @@ impl Application {
     }
 
     /// Like [`Self::write_with_retries`], with the expiry time that the call sets.
-    async fn write_until(&mut self, action: Action, expiry: Option<u64>) -> Result<bool, RequestFailed> {
+    pub(super) async fn write_until(&mut self, action: Action, expiry: Option<u64>) -> Result<bool, RequestFailed> {
         // An update that cannot read its record hides the start of the lifetime from the next one.
         let is_strict = self.key.model == Model::Object || action == Action::Touch || self.key.is_short_lived.get();
         let is_sloppy = !is_strict && self.rng.chance(self.options.load.models.sloppy);
@@ -451,26 +463,26 @@ impl Application {
     }
 
     /// Adds a call to the history, and returns its index.
-    fn begin(&self, action: Action, began: u64) -> usize {
+    pub(super) fn begin(&self, action: Action, began: u64) -> usize {
         self.begin_with_expiry(action, None, began)
     }
 
-    fn begin_with_expiry(&self, action: Action, expiry: Option<u64>, began: u64) -> usize {
+    pub(super) fn begin_with_expiry(&self, action: Action, expiry: Option<u64>, began: u64) -> usize {
         let quorum = if self.strictness == Strictness::Strict { Quorum::Strict } else { Quorum::Sloppy };
         self.key.history.borrow_mut().calls.push(Call { expiry, ..Call::new(action, quorum, began) });
         self.key.call_count() - 1
     }
 
-    fn end(&self, call: usize) {
+    pub(super) fn end(&self, call: usize) {
         self.key.history.borrow_mut().calls[call].ended = Some(self.now());
     }
 
     /// Returns the virtual time in microseconds.
-    fn now(&self) -> u64 {
+    pub(super) fn now(&self) -> u64 {
         self.store.instant().as_nanos() / 1_000
     }
 
-    fn quorum(&self) -> QuorumOptions {
+    pub(super) fn quorum(&self) -> QuorumOptions {
         let strictness = if self.options.impaired_node.is_some() { Strictness::Sloppy } else { self.strictness };
         QuorumOptions { r: 0, w: 0, strictness }
     }
@@ -481,11 +493,11 @@ impl Application {
 }
 
 /// Returns a write that replaces a record with one attribute.
-fn replacement(field: usize, value: usize) -> Action {
+pub(super) fn replacement(field: usize, value: usize) -> Action {
     Action::Write((0..FIELDS).map(|other| (other, (other == field).then_some(value))).collect())
 }
 
-fn record_update(changes: &Changes) -> RecordUpdate {
+pub(super) fn record_update(changes: &Changes) -> RecordUpdate {
     let mut update = RecordUpdate::default();
     for (field, value) in changes {
         match value {
