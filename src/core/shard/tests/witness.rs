@@ -298,3 +298,72 @@ fn older_format_level_sends_no_probe_and_needs_no_witness() {
     });
     assert_eq!(s.write(s.f, WriteMode::Replace).unwrap_put().stored.fallbacks(), 2);
 }
+
+/// The state of the link between the impaired node and another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Link {
+    Up,
+    Down,
+    /// The link counts as up, but loses the frames that the impaired node sends.
+    LosesSent,
+    /// The link counts as up, but loses the frames to the impaired node.
+    LosesReceived,
+}
+
+/// One case of the model. Nodes are given by their position in `[a, b, c, f, g]`.
+#[derive(Debug, Clone, Copy)]
+struct Impairment {
+    node: usize,
+    /// The links to the four other nodes.
+    links: [Link; 4],
+    receiver: usize,
+}
+
+impl Impairment {
+    /// Returns all cases, up to the choice between owners and between fallbacks.
+    fn all() -> impl Iterator<Item = Self> {
+        let states = [Link::Up, Link::Down, Link::LosesSent, Link::LosesReceived];
+        let links = (0..256).map(move |bits: usize| [0, 2, 4, 6].map(|shift| states[bits >> shift & 3]));
+        let roles = [(0, 0), (0, 1), (0, 3), (3, 0), (3, 3), (3, 4)];
+        links.flat_map(move |links| roles.map(|(node, receiver)| Self { node, links, receiver }))
+    }
+
+    /// Overwrites a value, and returns the guarantee that this violates, if any.
+    fn violation(self, bug: Option<InjectedBug>) -> Option<&'static str> {
+        let mut s = Scenario::new();
+        let nodes = [s.a, s.b, s.c, s.f, s.g];
+        let impaired = nodes[self.node];
+        s.write(s.a, WriteMode::Replace).unwrap_put();
+        s.cluster.deliver_all();
+        s.cluster.inject_bug(bug);
+        let mut lossy = Vec::new();
+        for (other, link) in nodes.into_iter().filter(|node| *node != impaired).zip(self.links) {
+            match link {
+                Link::Up => {}
+                Link::Down => s.set_links(impaired, &[other], false),
+                Link::LosesSent => lossy.push((impaired, other)),
+                Link::LosesReceived => lossy.push((other, impaired)),
+            }
+        }
+        s.cluster.drop_filter = Box::new(move |packet| lossy.contains(&(packet.from, packet.to)));
+        let response = s.write(nodes[self.receiver], WriteMode::Replace);
+        if matches!(response, Response::Failed(_)) {
+            return (self.receiver != self.node).then_some("a healthy node serves");
+        }
+        if response.unwrap_put().stored.primaries() < 2 {
+            return Some("a majority of the owners has an acknowledged write");
+        }
+        let found = values(&s.get(s.b).unwrap_get());
+        (found.is_empty() || found.iter().any(|value| value != "v2")).then_some("a read returns the last write")
+    }
+}
+
+/// An exhaustive model of one impaired node, which runs the real shards under every state of that node's links.
+#[test]
+#[ignore = "check"]
+fn i47_model_finds_no_sloppy_write_unless_the_witness_is_omitted() {
+    let first_violation = |bug| Impairment::all().find_map(|case| Some((case, case.violation(bug)?)));
+    let found = first_violation(None);
+    assert!(found.is_none(), "{found:?}");
+    assert!(first_violation(Some(InjectedBug::CoordinatorDecidesAlone)).is_some());
+}
