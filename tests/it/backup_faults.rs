@@ -298,11 +298,15 @@ fn dynamodb_import_writes_only_what_it_has_verified() {
         repository.proxied(command.env("AWS_ENDPOINT_URL_DYNAMODB", format!("http://{}", tables.http.address)))
     };
     transfer("dynamodb export Orders").expect_code(0);
-    let mut downloads = 0..;
+    // A slow export has several files. The first download of each verifies it, and the second is imported.
+    let mut downloads = BTreeMap::<String, u32>::new();
     let (code, log) = transfer("dynamodb import Copy").inject(|request| {
-        (request.downloads(".json.gz") && downloads.next() == Some(1)).then_some(S3Fault::FlippedBit)
+        let path = request.download_path().filter(|path| path.contains(".json.gz"))?;
+        let count = downloads.entry(path.to_owned()).or_default();
+        *count += 1;
+        (*count == 2).then_some(S3Fault::FlippedBit)
     });
-    assert!(code == Some(0) && downloads.start > 2, "{log}");
+    assert!(code == Some(0) && downloads.values().any(|count| *count > 3), "{log}");
     assert_eq!(tables.call("Scan", json!({ "TableName": "Copy" })).unwrap()["Items"], json!([item]));
 }
 
