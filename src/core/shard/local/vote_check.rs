@@ -72,8 +72,9 @@ impl ShardContext<'_> {
         if !check.partitions.contains(&partition) {
             return false;
         }
+        // A wrong suspicion of the failure detector must not make the copy count.
         let may_reply = |peer: &u16| {
-            self.env.peers.is_up(PeerIndex::new(*peer))
+            self.env.peers.is_connected(PeerIndex::new(*peer))
                 || !check.connected.contains(peer) && !check.is_long_down(self.now.instant, *peer)
         };
         let owners = self.env.owners(partition);
