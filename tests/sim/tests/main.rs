@@ -110,6 +110,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_799_073_992_567, "transfers that a snapshot had suspended resumed after the cluster had counted as idle"),
     (71_524_355, "a query took a definition that was read before its index became active for a current one"),
     (1_799_491_945_609, "a rolled-back copy counted while the failure detector wrongly suspected the other holder"),
+    (1_799_492_805_127, "a watch counted a write-off from before its first checkpoint as a second lost log"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.

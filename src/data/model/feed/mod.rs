@@ -294,8 +294,10 @@ impl<S: FeedStore> Watch<S> {
     pub async fn next(&mut self) -> Result<WatchEvent, WatchError<S::Error>> {
         loop {
             let now = self.store.instant();
-            if let Some(cursor) = self.reader.poll_checkpoint(now)? {
+            if self.reader.needs_cluster(now) {
                 self.refresh_cluster()?;
+            }
+            if let Some(cursor) = self.reader.poll_checkpoint(now)? {
                 // A reply that waits for a slow caller is not overdue.
                 let is_cut_off = self.responses.is_empty() && self.reader.is_cut_off(now);
                 return Ok(WatchEvent::Checkpoint(WatchCheckpoint { cursor, lag: self.reader.lag(now), is_cut_off }));
@@ -314,11 +316,7 @@ impl<S: FeedStore> Watch<S> {
             }
             match error {
                 Some(error) if !S::is_unavailable(&error) => return Err(WatchError::Store(error)),
-                Some(error) if self.reader.take_stall(now) => {
-                    // A watch that has not begun has no checkpoints at which to learn of new members.
-                    self.refresh_cluster()?;
-                    return Err(WatchError::Unavailable(error));
-                }
+                Some(error) if self.reader.take_stall(now) => return Err(WatchError::Unavailable(error)),
                 _ => {}
             }
         }

@@ -165,6 +165,14 @@ impl Reader {
         self.logs.set_written_off(written_off).inspect_err(|error| self.error = Some(error.clone()))
     }
 
+    /// Returns whether the caller must pass in the store's members and write-offs before [`Self::poll_checkpoint`].
+    ///
+    /// A watch that has not begun always needs them. A write-off that it learned only after its first checkpoint would
+    /// count as a loss, although the watch had promised nothing at the time.
+    pub(super) fn needs_cluster(&self, now: Instant) -> bool {
+        !self.is_running || self.checkpoint_at.is_some_and(|at| now >= at)
+    }
+
     /// Returns the cursor if a checkpoint is due. The caller must have delivered all changes so far.
     pub(super) fn poll_checkpoint(&mut self, now: Instant) -> Result<Option<WatchCursor>, FeedError> {
         self.error.clone().map_or(Ok(()), Err)?;

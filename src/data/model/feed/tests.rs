@@ -193,9 +193,11 @@ impl Fixture {
     }
 
     fn take_checkpoint(&mut self) -> Result<bool, FeedError> {
+        if self.reader.needs_cluster(self.now) {
+            self.reader.set_written_off(&self.written_off)?;
+        }
         let Some(cursor) = self.reader.poll_checkpoint(self.now)? else { return Ok(false) };
         self.cursor = Some(cursor);
-        self.reader.set_written_off(&self.written_off)?;
         Ok(true)
     }
 
@@ -534,6 +536,23 @@ fn watch_needs_nothing_from_nodes_that_are_written_off() {
         fixture.run(2 * SECOND).unwrap();
         assert_eq!(fixture.changes, [(7, Some(1))], "a node that returns is read again");
     }
+}
+
+/// Regression test: the watch began without node 1, and then counted the earlier write-off as a second loss.
+#[test]
+fn write_off_before_the_first_checkpoint_is_no_loss() {
+    let mut fixture = Fixture::new(WatchStart::Now);
+    fixture.join(4);
+    (1..=3).for_each(|node| fixture.node(node).is_up = false);
+    fixture.run(5 * SECOND).unwrap();
+    assert_eq!(fixture.cursor, None);
+
+    fixture.write_off(4);
+    (2..=3).for_each(|node| fixture.node(node).is_up = true);
+    fixture.run(5 * SECOND).unwrap();
+    fixture.write(&[2, 3], 7, 1);
+    fixture.run(2 * SECOND).unwrap();
+    assert_eq!(fixture.changes, [(7, Some(1))]);
 }
 
 #[test]
