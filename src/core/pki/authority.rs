@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 use quorate_protocol::types::{ClusterId, NodeId, excerpt};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType, SerialNumber,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
@@ -110,8 +110,10 @@ impl Authority {
     /// # Errors
     /// Returns [`AuthorityError::Generate`] if key generation or signing fails.
     pub fn generate(cluster: ClusterId, lifetime: Duration, now: CertTime) -> Result<Self, AuthorityError> {
-        let validity = Validity::starting(now, lifetime);
-        let key = KeyPair::generate()?;
+        Self::self_signed(generate_key()?, cluster, Validity::starting(now, lifetime))
+    }
+
+    fn self_signed(key: KeyPair, cluster: ClusterId, validity: Validity) -> Result<Self, AuthorityError> {
         // Revocation lists identify their CA by name, and two CAs are trusted during a rotation, so the name must be
         // unique.
         let label = format!("Quorate CA {:.8} {:08x}", cluster.to_string(), key_fingerprint(&key));
@@ -233,7 +235,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = purposes(&identity.role);
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(Leaf {
             identity,
@@ -404,6 +406,11 @@ fn base_params(label: &str, uri: String, validity: Validity) -> Result<Certifica
     params.not_before = epoch + Duration::from_secs(validity.not_before.as_unix());
     params.not_after = epoch + Duration::from_secs(validity.not_after.as_unix());
     Ok(params)
+}
+
+/// Generates an ECDSA P-256 key. rcgen's default is P-384, whose signatures take many times as long in each handshake.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
 /// Returns a 32-bit non-cryptographic hash of the public key, used to make CA names unique.

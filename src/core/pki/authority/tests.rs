@@ -9,13 +9,13 @@ const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
 
 impl Authority {
-    /// Issues a leaf with arbitrary URIs and key usages, bypassing the checks of [`Authority::issue`].
+    /// Issues a P-384 leaf with arbitrary URIs and key usages, bypassing the checks of [`Authority::issue`].
     pub(crate) fn forge(&self, uris: &[&str], purposes: &[ExtendedKeyUsagePurpose]) -> Leaf {
         let validity = Validity::starting(CertTime::now(), HOUR);
         let mut params = base_params("forged", "spiffe://".to_owned(), validity).unwrap();
         params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
         params.extended_key_usages = purposes.to_vec();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         Leaf {
             identity: Identity { cluster: self.cluster, role: Role::Client("forged".into()) },
@@ -42,6 +42,32 @@ fn ca_round_trips_through_its_files() {
     assert_eq!(loaded.certificate_pem(), fs::read_to_string(dir.path().join("ca.crt")).unwrap().replace("\r\n", "\n"));
     assert_eq!(loaded.validity(), made.validity());
     assert_eq!(mode(&dir.path().join("ca.key")), 0o600);
+}
+
+/// Regression test: the keys had the default curve of rcgen, P-384.
+#[test]
+fn new_keys_are_p256() {
+    let authority = Authority::generate(CLUSTER, HOUR, CertTime::now()).unwrap();
+    let leaf = authority.issue("n1", Role::Node(NodeId::new(1)), HOUR, CertTime::now()).unwrap();
+    assert_eq!(authority.issuer.key().algorithm(), &PKCS_ECDSA_P256_SHA256);
+    assert_eq!(KeyPair::try_from(&leaf.key()).unwrap().algorithm(), &PKCS_ECDSA_P256_SHA256);
+}
+
+/// Release 0.5.0 created such CAs and leaves.
+#[test]
+fn p384_ca_loads_and_its_old_and_new_leaves_trust_each_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let now = CertTime::now();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    Authority::self_signed(key, CLUSTER, Validity::starting(now, HOUR)).unwrap().write(dir.path()).unwrap();
+    let authority = Authority::load(dir.path()).unwrap();
+    let new = authority.issue("n1", Role::Node(NodeId::new(1)), HOUR, now).unwrap();
+    let old = authority.forge(&[&new.identity.to_string()], &purposes(&new.identity.role));
+    assert_eq!(KeyPair::try_from(&old.key()).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P384_SHA384);
+    for (verifier, peer) in [(&old, &new), (&new, &old)] {
+        let credentials = crate::Credentials::from_leaf(&authority, verifier, now).unwrap();
+        assert_eq!(credentials.verify_node(std::slice::from_ref(peer.certificate()), now).unwrap(), new.identity);
+    }
 }
 
 #[test]
