@@ -168,7 +168,8 @@ impl Call {
                 return route(s3, signed_form(s3, &fields)).await;
             }
             ("CreateBucket", _) => "/new",
-            ("DeleteBucket", _) => "/empty",
+            // Enabling versioning takes seven seconds unless the bucket is empty.
+            ("DeleteBucket" | "PutBucketVersioning", _) => "/empty",
             (_, Scope::Service) => "/",
             (_, Scope::Bucket) => "/photos",
             (_, Scope::Object | Scope::Copy) => "/photos/cat",
