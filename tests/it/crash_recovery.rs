@@ -43,9 +43,10 @@ fn quorums_succeed_with_one_node_down_and_fail_with_two() {
     assert_eq!(error["stored"]["fallbacks"], 0, "{rejected}");
     assert_eq!(error["retryable"], true, "{rejected}");
     assert!(error["write_id"].is_string(), "{rejected}");
-    let put = ["put", "wide by hand", "1", "--strict", "-w", "3", "--timeout", "700ms"];
+    // A command must also connect within its timeout, and then receive the refusal.
+    let put = ["put", "wide by hand", "1", "--strict", "-w", "3", "--timeout", "5s"];
     cluster.quorate().args(put).run().expect_code(5).expect_stderr(&["2 of 3"]);
-    cluster.quorate().args(["get", "by hand", "--strict", "-r", "3", "--timeout", "700ms"]).run().expect_code(5);
+    cluster.quorate().args(["get", "by hand", "--strict", "-r", "3", "--timeout", "5s"]).run().expect_code(5);
     // The failed write was stored on two replicas, as the error reported, so it takes effect.
     assert_eq!(cluster.http(1).get(&item_path(TABLE, "wide")).expect(200).body, b"wide");
 
@@ -58,7 +59,7 @@ fn quorums_succeed_with_one_node_down_and_fail_with_two() {
     );
     let target = format!("{}?timeout_ms=500", item_path(TABLE, "key 0"));
     cluster.http(0).get(&target).expect_error(503, "quorum_not_met", &["1 of 2"]);
-    cluster.quorate().args(["put", "alone by hand", "1", "--timeout", "700ms"]).run().expect_code(5);
+    cluster.quorate().args(["put", "alone by hand", "1", "--timeout", "5s"]).run().expect_code(5);
     // n1 detects the loss of the other two nodes when their connections time out.
     let ready = poll("n1 is not ready", || cluster.http(0).get("/readyz")).until(|ready| ready.status == 503);
     ready.expect_error(503, "not_ready", &["no partition has a quorum of 2", "n2", "n3"]);
