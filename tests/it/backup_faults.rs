@@ -94,14 +94,10 @@ impl Scenario {
 
     /// Runs `line` once for each of its calls and each fault, which hits only that call. Every run must succeed, and
     /// pass `check`.
-    ///
-    /// A debug build gives each call only one of [`FAULTS`], in turn, and the wrong content. `make soak` tries all.
     fn fail_each_call(&mut self, line: &str, mut check: impl FnMut(&mut Self, &str)) {
         for position in 0.. {
-            let turn = position % FAULTS.len();
-            let faults = if cfg!(debug_assertions) { &FAULTS[turn..=turn] } else { &FAULTS[..] };
             // The last run gets a wrong answer that looks like a success.
-            for fault in faults.iter().copied().map(Some).chain([None]) {
+            for fault in FAULTS.map(Some).into_iter().chain([None]) {
                 let mut calls = 0..;
                 let (code, log) = self.run(line, |request| {
                     if calls.next() != Some(position) {
