@@ -54,6 +54,8 @@ struct MemoryState {
     delayed: Option<UpdateRequest>,
     /// Whether the next manifest write is delayed, and its outcome reported as unknown.
     delays_manifest: bool,
+    /// Whether the next update is sent twice, as after a lost reply.
+    repeats_update: bool,
     /// The number of requests that may still execute before the others stall.
     requests_left: Option<usize>,
     stalled: Vec<Waker>,
@@ -99,6 +101,10 @@ pub(super) struct Link {
 }
 
 impl MemoryStore {
+    pub(super) fn repeat_next_update(&self) {
+        self.state().repeats_update = true;
+    }
+
     /// Returns the view that another process has of the same items.
     pub(super) fn with_new_session(&self) -> Self {
         Self { session: Arc::default(), ..self.clone() }
@@ -300,6 +306,9 @@ impl RegisterStore for MemoryStore {
                 cause: MemoryError::Unavailable,
                 no_effect: false,
             });
+        }
+        if std::mem::take(&mut state.repeats_update) {
+            state.update(request);
         }
         Ok(state.update(request))
     }

@@ -82,6 +82,20 @@ impl Fixture {
     }
 }
 
+/// Regression test: the response lacked `x-amz-delete-marker`, although the client had sent only one attempt.
+#[test]
+fn delete_of_a_marker_reports_it_although_the_node_repeats_its_write() {
+    let fixture = Fixture::versioned();
+    let version = fixture.add(9, 1);
+    let marker = poll_once(fixture.add_marker());
+    // This delete leaves the head settled, so that the next update is the commit.
+    poll_once(fixture.destroy(version)).unwrap();
+    fixture.memory.repeat_next_update();
+    let request = fixture.attempt("request", Attempt::First);
+    assert_eq!(poll_once(request.destroy(marker)).unwrap(), Deletion::Marker(marker));
+    assert_eq!(fixture.ids(), []);
+}
+
 #[test]
 fn overwrites_and_deletes_keep_every_version_through_gc() {
     let fixture = Fixture::new();

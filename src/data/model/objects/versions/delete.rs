@@ -111,15 +111,16 @@ impl<I: RegisterStore> ObjectStore<I> {
                 new.pending = new.current_id().map(PendingChange::Remove).or(new.pending);
             }
             let change = if is_versioned { new.rewrite() } else { Change::Delete };
+            let is_marker = version.is_some_and(|version| version.is_marker());
+            let deletion = if is_marker { Deletion::Marker(id) } else { Deletion::Removed };
             match target.write_by(deadline, Condition::Revision(revision), change).await.map_err(write_error)? {
                 TargetWrite::ConditionFailed(current) => found = current,
                 TargetWrite::Applied(revision) => {
                     // The version is deleted even if this fails. The next writer settles.
                     drop(self.finish_removal((bucket, name), &new, revision).await);
-                    let is_marker = version.is_some_and(|version| version.is_marker());
-                    return Ok(if is_marker { Deletion::Marker(id) } else { Deletion::Removed });
+                    return Ok(deletion);
                 }
-                TargetWrite::AppliedEarlier(_) => return Ok(Deletion::Removed),
+                TargetWrite::AppliedEarlier(_) => return Ok(deletion),
                 TargetWrite::Canceled => break,
             }
         }
