@@ -178,7 +178,7 @@ def test_name_is_resolved_again_and_outlasts_its_resolver(monkeypatch, proxies, 
     may_fail.set()
     wait_for(lambda: remote.get("k") and len(lookups) > 1)
     with pytest.raises(quorate.Unavailable, match="failed to resolve .*injected"):
-        proxies[1].db.table(table.name, timeout=0.5).put("k", "v")
+        proxies[1].db.table(table.name, timeout=5).put("k", "v")
 
 
 def test_name_is_resolved_even_if_no_thread_can_start(monkeypatch, cluster, dns):

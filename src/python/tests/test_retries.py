@@ -321,8 +321,6 @@ def test_threads_count_exactly_once_while_their_node_is_killed(cluster, db, cas)
 def test_failures_without_a_quorum_say_whether_the_write_may_apply(connect, cluster, table, cas):
     cluster.kill(1)
     cluster.kill(2)
-    with pytest.raises(quorate.Unavailable, match="refused"):
-        connect(cluster.urls[1:], timeout=0.2).table(table.name).put("k", "v")
     db = connect(cluster.urls, token=cluster.token, timeout=1)
     with pytest.raises(quorate.Indeterminate):
         db.table(table.name).put("k", "v")
@@ -334,3 +332,6 @@ def test_failures_without_a_quorum_say_whether_the_write_may_apply(connect, clus
         return isinstance(caught.value, quorate.Unavailable) and caught.value.code == "not_applied"
 
     wait_for(is_not_applied)
+    # The error is that of the last attempt, which gets a tenth of the timeout.
+    with pytest.raises(quorate.Unavailable, match="refused"):
+        connect(cluster.urls[1:], timeout=5).table(table.name).put("k", "v")
