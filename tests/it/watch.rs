@@ -10,6 +10,7 @@ use std::thread;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_client::Client;
+use quorate_model::feed::WatchCursor;
 use serde_json::{Value as Json, json};
 use tokio::runtime::Runtime;
 
@@ -37,6 +38,25 @@ impl Watcher {
         let mut watcher = Self { process: Process::new(line.split(' '), &cluster.path(""), &output), table, output };
         watcher.resume();
         watcher
+    }
+
+    /// Starts over until all logs have replied in time. A late one counts as lost, so the cursor would not survive
+    /// another loss.
+    fn start_with_all_logs(cluster: &TestCluster, table: &'static str) -> Self {
+        wait_for("a watch begins with all logs", || {
+            let mut watcher = Self::start(cluster, "client.toml", table);
+            let log = watcher.process.log();
+            let checkpoint = parse(log.lines().find(|line| line.starts_with('{')).expect("there is a checkpoint"));
+            let cursor: WatchCursor = text(&checkpoint["cursor"]).parse().expect("the cursor is valid");
+            let cursor = format!("{cursor:?}");
+            if cursor.contains("lost: None") {
+                return Ok(watcher);
+            }
+            watcher.stop(Signal::TERM);
+            fs::remove_file(watcher.output.with_extension("cursor")).expect("failed to remove the cursor");
+            fs::remove_file(&watcher.output).expect("failed to remove the output");
+            Err(cursor)
+        })
     }
 
     pub(crate) fn resume(&mut self) {
@@ -402,7 +422,7 @@ fn mirror_equals_its_table_after_kills_a_lost_disk_and_ring_changes() {
             }
         });
         wait_for_writes();
-        let mut watchers = TABLES.map(|table| Watcher::start(&cluster, "client.toml", table));
+        let mut watchers = TABLES.map(|table| Watcher::start_with_all_logs(&cluster, table));
         for node in 0..3 {
             cluster.nodes[node].kill();
             watchers[node % 2].stop(Signal::KILL);
