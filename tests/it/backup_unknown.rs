@@ -2,11 +2,11 @@
 
 use std::fs;
 
+use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use quorate_client::{AdminClient, wall_clock_now};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Hlc, WriteId};
 use quorate_protocol::wire::{Body as _, FailureCode, Frame, Kind, UpdateRequest};
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use crate::DEADLINE;
 use crate::support::backup::{Repository, Site, assert_counts};

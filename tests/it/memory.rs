@@ -133,7 +133,7 @@ impl Principal {
 /// Returns bytes that do not compress.
 fn noise(bytes: usize) -> Vec<u8> {
     let mut noise = vec![0; bytes];
-    ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut noise).expect("get random bytes");
+    aws_lc_rs::rand::SecureRandom::fill(&aws_lc_rs::rand::SystemRandom::new(), &mut noise).expect("get random bytes");
     noise
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
+use aws_lc_rs::hmac;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_config::memory_plan::MemoryPlan;
@@ -33,7 +34,6 @@ use quorate_protocol::wire::{
     PutReply, PutRequest, RangeRequest, Reply, RequestBody, ScanRequest, StoredCopies, StoredCopy, UpdateRequest,
     WriteMode, encode_control,
 };
-use ring::hmac;
 use tokio::sync::{Notify, oneshot};
 
 use crate::audit::AuditEvent;

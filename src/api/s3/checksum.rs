@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use aws_lc_rs::digest;
 use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +15,6 @@ use crc_fast::CrcAlgorithm;
 use futures_util::TryStreamExt as _;
 use md5::{Digest as _, Md5};
 use quorate_model::objects::{ByteSource, ChecksumType, ObjectDigest, ObjectLabels};
-use ring::digest;
 
 use crate::auth::Trailers;
 use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error};

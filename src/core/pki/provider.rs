@@ -1,18 +1,17 @@
-//! The cryptography provider, ring.
+//! The cryptography provider, AWS-LC.
 
 use std::sync::Arc;
 
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-/// Returns the rustls crypto provider backed by the `ring` crate, with AES-128-GCM preferred. Passing it explicitly
-/// avoids a process-wide default.
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, which is a documented limit")]
+/// Returns the rustls crypto provider with AES-128-GCM preferred. Its first key exchange is X25519MLKEM768, and a
+/// peer that lacks it gets a classical one. Passing the provider explicitly avoids a process-wide default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
+    use aws_lc_rs::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..aws_lc_rs::default_provider() })
 }
 
 /// The reason that a private key cannot be used with a certificate.

@@ -1,7 +1,7 @@
 //! Generation of bearer tokens and S3 access keys, and hashing of tokens.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use quorate_protocol::access::{AccessSecret, TokenHash};
-use ring::digest::{SHA256, digest};
 
 use crate::authority::{AuthorityError, random};
 

@@ -8,8 +8,8 @@
 //! certificates of its identity. Other tools issue random serial numbers. One that happens to have this form matches no
 //! identity.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use quorate_protocol::access::IssueTime;
-use ring::digest::{SHA256, digest};
 use rustls_pki_types::CertificateDer;
 
 use crate::identity::{Identity, IdentityError, parse_certificate};

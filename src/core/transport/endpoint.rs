@@ -15,9 +15,9 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
+use aws_lc_rs::hmac;
 use quinn::EndpointConfig;
 use quinn_proto::RandomConnectionIdGenerator;
-use ring::hmac;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::settings::UDP_PAYLOAD_BYTES_MAX;

@@ -16,6 +16,7 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, ETAG, HOST, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
@@ -28,7 +29,6 @@ use quorate_config::server::{ListenerTls, S3Config};
 use quorate_frontend::fake_node::FakeBackend;
 use quorate_frontend::{HEADER_BYTES_MAX, HttpPeer};
 use quorate_s3::S3Shared;
-use ring::digest::{SHA256, digest};
 
 use crate::{split, split_once};
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::hmac;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderName, HeaderValue};
 use base64::Engine as _;
@@ -9,8 +11,6 @@ use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use quorate_frontend::fake_node::{SECRET, TOKEN, wall_clock};
 use quorate_model::json::format_time;
-use ring::digest::{SHA256, digest};
-use ring::hmac;
 
 use super::{ScriptRequest, replace};
 use crate::{split, split_once};

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
-use ring::{digest, hmac};
+use aws_lc_rs::{digest, hmac};
 
 use super::http::{HttpClient, HttpResponse};
 

@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use axum::http::request::Parts;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
-use ring::digest::{Context, SHA256};
 
 use super::{ALGORITHM, AwsService, Scope, Signature, SigningKey, is_hex_digest, sorted};
 

@@ -313,7 +313,7 @@ pub fn format_date(time: SystemTime) -> String {
 /// Returns the SHA-256 digest of `bytes` in the form in which it is signed.
 #[must_use]
 pub fn hex_digest(bytes: &[u8]) -> String {
-    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
+    hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes))
 }
 
 /// Returns whether `text` has the form of a [`hex_digest`].

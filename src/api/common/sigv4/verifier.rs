@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::SystemTime;
 
+use aws_lc_rs::hmac;
 use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hex::FromHex as _;
 use quorate_pki::Role;
 use quorate_protocol::access::AccessSecret;
-use ring::hmac;
 
 use super::{
     AwsService, SESSION_TOKEN, SKEW_MAX, Scope, Signature, SignatureError, SignedRequest, parse_date, to_system_time,

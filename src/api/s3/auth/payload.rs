@@ -2,10 +2,10 @@
 
 use std::io;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use axum::http::HeaderMap;
 use futures_util::{TryStreamExt as _, stream};
 use quorate_frontend::sigv4::{ALGORITHM, Signature, is_hex_digest};
-use ring::digest::{Context, SHA256};
 
 use crate::error::{S3Result, s3_error};
 use crate::request::BodyStream;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::hmac;
 use axum::http::Request;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +10,6 @@ use quorate_frontend::fake_node::{SECRET, TOKEN, authorize_v4, sign_v4, wall_clo
 use quorate_frontend::sigv4::{ALGORITHM, SESSION_TOKEN, format_date, hex_digest};
 use quorate_model::json::format_time;
 use quorate_protocol::types::WallTime;
-use ring::hmac;
 
 use crate::S3Shared;
 use crate::response::{to_system_time, url_encode};

@@ -10,13 +10,13 @@
 //! The digest is the first 16 bytes of the SHA-256 of the pointer. It gives the items with equal index keys an order,
 //! so that a cursor needs nothing but the keys of the table and the index.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use quorate_protocol::register::Revision;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
-use ring::digest::{SHA256, digest};
 
 use super::{IndexDefinition, IndexKey};
 use crate::envelope::{EntryName, Envelope};

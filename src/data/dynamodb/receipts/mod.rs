@@ -26,11 +26,11 @@ mod model;
 
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::register::Revision;
 use quorate_protocol::types::WallTime;
-use ring::digest::{Context, SHA256};
 use smallvec::SmallVec;
 
 pub(crate) use self::archive::{ArchiveCache, BatchReceipts, archive, find_archived};

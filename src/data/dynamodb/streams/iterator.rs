@@ -9,11 +9,11 @@
 
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use quorate_protocol::types::WallTime;
-use ring::hmac;
 use serde::{Deserialize, Deserializer, de};
 
 use super::StreamDefinition;

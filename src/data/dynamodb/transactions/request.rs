@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use quorate_protocol::access::AccessLevel;
-use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 
 use super::record::RequestDigest;

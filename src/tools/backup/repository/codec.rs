@@ -12,12 +12,13 @@
 //! follows the first frame and is authenticated with it. A file without that frame is *unbound*.
 
 use std::path::Path;
+use std::sync::Arc;
 
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_pki::pem;
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::error::{BackupError, Result};
 
@@ -44,7 +45,7 @@ pub(super) struct DecodedFile {
 
 /// The 256-bit key that encrypts a repository.
 #[derive(Debug, Clone)]
-pub struct BackupKey(LessSafeKey);
+pub struct BackupKey(Arc<LessSafeKey>);
 
 impl BackupKey {
     /// Generates a key and writes it durably to a new file with mode 0600. Fails if the file exists.
@@ -60,7 +61,7 @@ impl BackupKey {
         let bytes =
             text.trim_ascii().strip_prefix(KEY_PREFIX.as_bytes()).and_then(|encoded| STANDARD.decode(encoded).ok());
         let key = bytes.and_then(|bytes| UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok());
-        key.map(|key| Self(LessSafeKey::new(key))).ok_or_else(|| {
+        key.map(|key| Self(Arc::new(LessSafeKey::new(key)))).ok_or_else(|| {
             let path = path.display();
             BackupError::Refused(format!("{path} is not a backup key; use the file that `quorate backup init` created"))
         })

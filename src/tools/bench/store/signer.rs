@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::fmt;
 use std::time::SystemTime;
 
-use ring::digest::{SHA256, digest};
-use ring::hmac::{self, HMAC_SHA256};
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::hmac::{self, HMAC_SHA256};
 use serde::{Deserialize, Serialize};
 
 /// The credentials and the region of an AWS client.

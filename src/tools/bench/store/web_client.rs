@@ -286,8 +286,7 @@ fn tls_connector(endpoints: &Endpoints) -> Result<TlsConnector, SettingsError> {
     if roots.is_empty() {
         return Err(SettingsError::field("ca", "found no trusted certificate; name the PEM file of the CA"));
     }
-    #[expect(deprecated, reason = "ring has no post-quantum key exchange, which is a documented limit")]
-    let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
         .with_root_certificates(roots);

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
 use quorate_protocol::register::{Change, Condition, Revision};
@@ -19,7 +20,6 @@ use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, OBJECTS_TABLE, VERSIONS_TABLE};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest, ScanRequest};
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use super::head::{Head, PendingChange};
 use super::injected_bug::{VersionBug, has_bug};
