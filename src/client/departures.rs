@@ -1,9 +1,10 @@
 //! The times at which a connection's large requests have left its send queue.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Time after its departure for which a large request may still be in QUIC's buffers or at the node's disk.
@@ -21,7 +22,7 @@ impl Departures {
     /// Registers a request before it is queued.
     pub(crate) fn register(&self, correlation: u64) -> Departure {
         let time = Arc::default();
-        let mut queued = self.lock();
+        let mut queued = self.0.lock();
         // The requests of a lost connection never leave.
         queued.retain(|_, time| time.strong_count() > 0);
         queued.insert(correlation, Arc::downgrade(&time));
@@ -29,14 +30,9 @@ impl Departures {
     }
 
     pub(crate) fn record_sent(&self, correlation: u64, now: Instant) {
-        if let Some(time) = self.lock().remove(&correlation).and_then(|time| time.upgrade()) {
+        if let Some(time) = self.0.lock().remove(&correlation).and_then(|time| time.upgrade()) {
             time.get_or_init(|| now);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<OnceLock<Instant>>>> {
-        // No update can leave the map inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

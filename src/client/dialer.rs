@@ -1,9 +1,10 @@
 //! The credentials, UDP sockets and `Hello` frame shared by all connections of a client.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::{Credentials, ExpectedNode, ReloadableCredentials, Role, TlsError};
 use quorate_protocol::types::{HostPort, NodeId};
@@ -71,7 +72,7 @@ impl Dialer {
 
     /// Returns the local endpoint for the address family of `ip`, binding it if necessary.
     fn endpoint_of_family(&self, ip: IpAddr) -> Result<quinn::Endpoint, BindError> {
-        let mut endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut endpoints = self.endpoints.lock();
         let (slot, any): (_, IpAddr) = match ip {
             IpAddr::V4(_) => (&mut endpoints.v4, Ipv4Addr::UNSPECIFIED.into()),
             IpAddr::V6(_) => (&mut endpoints.v6, Ipv6Addr::UNSPECIFIED.into()),
@@ -115,13 +116,13 @@ impl Dialer {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.endpoints.lock().unwrap_or_else(PoisonError::into_inner).closed
+        self.endpoints.lock().closed
     }
 
     /// Closes all connections and briefly waits for the nodes to be notified.
     pub(crate) async fn close(&self) {
         let closed = Endpoints { closed: true, ..Endpoints::default() };
-        let endpoints = std::mem::replace(&mut *self.endpoints.lock().unwrap_or_else(PoisonError::into_inner), closed);
+        let endpoints = std::mem::replace(&mut *self.endpoints.lock(), closed);
         let open = [endpoints.v4, endpoints.v6].into_iter().flatten();
         for endpoint in open {
             endpoint.close(CloseCode::Done.as_var_int(), b"");

@@ -1,7 +1,6 @@
 //! The latency measurements that all connections of a client share.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::latency::LatencyTracker;
 use quorate_protocol::types::{Instant, NodeId};
 
@@ -23,7 +22,7 @@ impl Default for SharedLatency {
 impl SharedLatency {
     pub(crate) fn lock(&self) -> MutexGuard<'_, LatencyTracker<NodePort>> {
         // The measurements only influence the choice of a node, so a poisoned lock is harmless.
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tracker.lock()
     }
 
     /// Calls `f` with the tracker and the current time on its clock.

@@ -7,9 +7,10 @@
 //! a shard of such a node is unreachable, requests take this *seed route* to the node's control port.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_protocol::ring::Member;
 use quorate_protocol::types::{HostPort, NodeId, PartitionId};
 use quorate_transport::ConnectionPurpose;
@@ -79,11 +80,6 @@ impl RemoteNode {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, NodeConnections> {
-        // Every update is a single assignment, so the state is consistent even if the lock is poisoned.
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Opens the connection to the node's administrative port if it is not already open.
     pub(crate) fn open(self: &Arc<Self>) {
         if self.opened_at.set(Instant::now()).is_err() {
@@ -100,7 +96,7 @@ impl RemoteNode {
         let changed = self.changed.clone();
         let options = ConnectionOptions { node: id, address, purpose: ConnectionPurpose::Control, changed, on_up };
         let opened = NodeConnection::open(&self.dialer, options);
-        let mut connections = self.lock();
+        let mut connections = self.connections.lock();
         match opened {
             Ok(connection) => connections.control = Some(connection),
             Err(error) => connections.error = Some(error.to_string()),
@@ -110,7 +106,7 @@ impl RemoteNode {
     /// Updates the node's shard ports. Drops the existing shard connections if the ports changed.
     pub(crate) fn set_shard_ports(&self, ports: &[u16]) {
         let ports = ports.get(..SHARDS_MAX).unwrap_or(ports);
-        let mut connections = self.lock();
+        let mut connections = self.connections.lock();
         if connections.shards.iter().map(|(port, _)| port).eq(ports) {
             // The node is reachable again, so its shard connections can skip their backoff.
             connections.retry_shards_now();
@@ -125,7 +121,7 @@ impl RemoteNode {
 
     /// Records that this node has served the cluster view at `address`.
     pub(crate) fn set_seed_route(&self, address: SocketAddr) {
-        match &mut self.lock().seed_route {
+        match &mut self.connections.lock().seed_route {
             Some((known, connection)) if *known == address => {
                 if let Some(connection) = connection {
                     connection.retry_now();
@@ -137,7 +133,7 @@ impl RemoteNode {
     }
 
     pub(crate) fn seed_address(&self) -> Option<SocketAddr> {
-        self.lock().seed_route.as_ref().map(|(address, _)| *address)
+        self.connections.lock().seed_route.as_ref().map(|(address, _)| *address)
     }
 
     /// Returns the connection for requests to `partition`, opening it if necessary. Returns `None` if the shard's port
@@ -146,7 +142,7 @@ impl RemoteNode {
         if self.opened_at.get().is_none() {
             self.open();
         }
-        let NodeConnections { shards, seed_route, error, .. } = &mut *self.lock();
+        let NodeConnections { shards, seed_route, error, .. } = &mut *self.connections.lock();
         let mut open = |address| {
             let changed = self.changed.clone();
             let on_up = Box::new(|_: &_| {});
@@ -195,24 +191,24 @@ impl RemoteNode {
 
     /// Returns whether the control connection to the node is up.
     pub(crate) fn is_up(&self) -> bool {
-        self.lock().control.as_ref().is_some_and(NodeConnection::is_up)
+        self.connections.lock().control.as_ref().is_some_and(NodeConnection::is_up)
     }
 
     /// Returns whether the control connection has been lost or has failed to connect.
     pub(crate) fn has_failed(&self) -> bool {
-        self.lock().control.as_ref().is_some_and(NodeConnection::has_failed)
+        self.connections.lock().control.as_ref().is_some_and(NodeConnection::has_failed)
     }
 
     /// Makes all connections to the node skip their reconnect backoff.
     pub(crate) fn retry_now(&self) {
-        let connections = self.lock();
+        let connections = self.connections.lock();
         connections.control.iter().for_each(NodeConnection::retry_now);
         connections.retry_shards_now();
     }
 
     /// Returns the node's name and the reason that its shard for `partition` is unreachable.
     pub(crate) fn down_reason(&self, partition: PartitionId) -> String {
-        let connections = self.lock();
+        let connections = self.connections.lock();
         let shard = partition.as_index().checked_rem(connections.shards.len());
         let connection = shard.and_then(|shard| connections.shards.get(shard)?.1.as_ref());
         let control = || connections.control.as_ref().map(NodeConnection::down_reason);

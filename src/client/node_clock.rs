@@ -9,10 +9,10 @@
 //! A node that does not accept deadlines yet replies with an empty `Pong`. No request waits for a sample. The reads
 //! that precede a write with a deadline usually fetch one.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use parking_lot::Mutex;
 use quorate_protocol::membership::{ClockReading, ClockSkew};
 use quorate_protocol::types::{self, NodeId, WallTime};
 use quorate_protocol::wire::{Frame, Kind};
@@ -41,13 +41,13 @@ impl NodeClock {
     }
 
     pub(crate) fn needs_ping(&self) -> bool {
-        self.lock().renew_at <= self.instant(Instant::now())
+        self.state.lock().renew_at <= self.instant(Instant::now())
     }
 
     /// Returns the body of a ping that is about to be sent.
     pub(crate) fn start_ping(&self) -> Bytes {
         let now = self.instant(Instant::now());
-        self.lock().renew_at = now.after(SAMPLE_INTERVAL);
+        self.state.lock().renew_at = now.after(SAMPLE_INTERVAL);
         Bytes::copy_from_slice(&now.as_nanos().to_be_bytes())
     }
 
@@ -55,32 +55,28 @@ impl NodeClock {
     pub(crate) fn record_reply(&self, frame: &Frame) {
         let mut body = &frame.body[..];
         if frame.header.reports_late_arrival() {
-            self.lock().renew_at = types::Instant::default();
+            self.state.lock().renew_at = types::Instant::default();
         } else if frame.kind() == Some(Kind::Pong)
             && let Ok(sent_at) = body.try_get_u64().map(types::Instant::from_nanos)
             && let Ok(reported) = body.try_get_u64().map(WallTime::from_millis)
         {
             let received_at = self.instant(Instant::now());
             let reading = ClockReading { reported, sent_at, received_at, own_time: reported };
-            self.lock().samples.record_sample(self.node, reading);
+            self.state.lock().samples.record_sample(self.node, reading);
         }
     }
 
     /// Forgets the sample, because the node may return with another clock.
     pub(crate) fn reset(&self) {
-        *self.lock() = SampleState::default();
+        *self.state.lock() = SampleState::default();
     }
 
     /// Converts `deadline` to the node's wall clock, if that has been sampled.
     pub(crate) fn convert(&self, deadline: Instant) -> Option<WallTime> {
-        self.lock().samples.member_time(self.node, self.instant(deadline))
+        self.state.lock().samples.member_time(self.node, self.instant(deadline))
     }
 
     fn instant(&self, time: Instant) -> types::Instant {
         types::Instant::default().after(time.saturating_duration_since(self.origin))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SampleState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,9 +1,10 @@
 //! The state shared by a client's clones and requests, and the refresh of its cluster map.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use quorate_model::registers::RegisterSession;
 use quorate_protocol::types::{Hlc, HostPort, WriteId, backoff};
 use tokio::sync::Notify;
@@ -83,7 +84,7 @@ impl ClientInner {
     }
 
     pub(crate) fn map(&self) -> Arc<ClusterMap> {
-        self.map.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.map.read().clone()
     }
 
     pub(crate) fn next_write_id(&self) -> WriteId {
@@ -110,7 +111,7 @@ impl ClientInner {
         let fresh = ClusterMap::new(fetched.view, fetched.layout, status, Some(&map), &self.dialer, &self.changed);
         fresh.record_seed(&fetched.admin);
         tracing::debug!(old = %map.layout_id(), new = %fresh.layout_id(), "refreshed the cluster view");
-        *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(fresh);
+        *self.map.write() = Arc::new(fresh);
         Ok(())
     }
 

@@ -7,10 +7,11 @@
 //! stays, and the alert keeps firing on a cluster whose backups have stopped.
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::{ItemStore as _, QuorumOptions, read_page};
 use quorate_protocol::types::{Address, BACKUPS_TABLE, Expiry, WallTime};
@@ -64,7 +65,7 @@ impl BackupCache {
             started: item.started,
             age_ms: now.as_millis().saturating_sub(item.started.as_millis()),
         };
-        Some(self.items.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.iter().map(status).collect())
+        Some(self.items.lock().as_ref()?.iter().map(status).collect())
     }
 
     /// Reads the table into the cache, and returns the items of retired repositories.
@@ -72,7 +73,7 @@ impl BackupCache {
         let _guard = self.refreshing.lock().await;
         let mut items = read_table(store).await?;
         let retired = split_off_retired(&mut items, store.now());
-        *self.items.lock().unwrap_or_else(PoisonError::into_inner) = Some(items);
+        *self.items.lock() = Some(items);
         Ok(retired)
     }
 }

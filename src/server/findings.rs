@@ -11,12 +11,13 @@
 //! A node fetches only from members with lower IDs, so a result cannot circulate after its author has stopped.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use quorate_http::MemberQuery;
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::ring::HealingInput;
@@ -64,7 +65,7 @@ pub(crate) struct FindingsCache {
 
 impl FindingsCache {
     pub(crate) fn get(&self) -> Option<Vec<FindingCount>> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.counts.lock().clone()
     }
 }
 
@@ -117,7 +118,7 @@ pub(crate) async fn run(shared: Arc<NodeShared>, commands: mpsc::Sender<ControlC
             let remedy = remedies.first().map(String::as_str);
             tracing::warn!(kind = kind.as_str(), severity = severity.as_str(), count, %effect, remedy, "{summary}");
         }
-        *shared.findings.counts.lock().unwrap_or_else(PoisonError::into_inner) = counts;
+        *shared.findings.counts.lock() = counts;
     }
 }
 

@@ -10,9 +10,10 @@
 //! do fail it, however many they are, so that a load balancer turns to another site.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_config::ServerConfig;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::membership::MemberState;
@@ -50,7 +51,7 @@ pub(crate) struct Readiness {
 impl Readiness {
     /// Records why the node cannot rejoin. Returns whether the reason has changed.
     pub(crate) fn set_rejoin_error(&self, error: &str) -> bool {
-        let mut latest = self.rejoin_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.rejoin_error.lock();
         latest.replace(error.to_owned()).as_deref() != Some(error)
     }
 
@@ -79,7 +80,7 @@ impl Readiness {
 
     fn waiting_reason(&self, config: &ServerConfig) -> String {
         let phase = NodePhase::without_cluster(config);
-        match &*self.rejoin_error.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.rejoin_error.lock() {
             _ if phase == NodePhase::Waiting => {
                 format!("it is {phase}; if it is a member that lost its disk, set `seeds` instead, so that it rejoins")
             }

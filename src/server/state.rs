@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use quorate_config::ServerConfig;
 use quorate_frontend::{BufferKind, CertificateStatus, ClientCertificates, ClientHandshake, HttpCounters, NodeMemory};
 use quorate_model::objects::{BucketName, BucketUsage};
@@ -276,7 +277,7 @@ impl NodeShared {
 
     /// Returns this node's view of the cluster, or `None` if it has not joined one yet.
     pub(crate) fn view(&self) -> Option<Arc<View>> {
-        self.view.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.view.read().clone()
     }
 
     /// Returns the ID of the current layout, or the default one if this node has not joined a cluster yet.
@@ -291,12 +292,12 @@ impl NodeShared {
 
     pub(crate) fn set_view(&self, view: Arc<View>) {
         self.value_bytes_max.store(view.value_bytes_max, Ordering::Relaxed);
-        *self.view.write().unwrap_or_else(PoisonError::into_inner) = Some(view);
+        *self.view.write() = Some(view);
     }
 
     /// Returns the cluster metadata, or `None` if this node has not joined a cluster yet.
     pub(crate) fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
-        self.metadata.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.metadata.read().clone()
     }
 
     /// Publishes new cluster metadata to all threads. The caller must have persisted it.
@@ -306,7 +307,7 @@ impl NodeShared {
         // The policy comes next, because administrators read the metadata to confirm that a revocation is in effect.
         self.access.merge_policy(metadata.access());
         self.quotas.set_quotas(metadata.access().quotas());
-        *self.metadata.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(metadata));
+        *self.metadata.write() = Some(Arc::new(metadata));
     }
 
     /// Returns whether this node has just started and still lacks the access policy of a member that it reaches.
@@ -325,19 +326,19 @@ impl NodeShared {
     }
 
     pub(crate) fn verification(&self) -> Verification {
-        *self.verification.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.verification.lock()
     }
 
     /// Records whether this node is known to hold every write that it acknowledged, and thus counts toward read
     /// quorums, and notifies all shards.
     pub(crate) fn set_verification(&self, verification: Verification) {
-        *self.verification.lock().unwrap_or_else(PoisonError::into_inner) = verification;
+        *self.verification.lock() = verification;
         self.notify_shards(|| ShardInput::Verification(verification));
     }
 
     /// Publishes the errors of the latest lookups for status reports, and logs the new ones.
     pub(crate) fn set_resolve_errors(&self, errors: Vec<String>) {
-        let mut known = self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.resolve_errors.lock();
         for error in errors.iter().filter(|error| !known.contains(error)) {
             tracing::warn!(%error, "a configured host name does not resolve; retrying");
         }
@@ -345,12 +346,12 @@ impl NodeShared {
     }
 
     pub(crate) fn set_purge_summary(&self, summary: PurgeSummary) {
-        *self.purge.lock().unwrap_or_else(PoisonError::into_inner) = Some(summary);
+        *self.purge.lock() = Some(summary);
     }
 
     /// Returns whether the node has learned the cluster's current purge epoch. Until then, its shards reject requests.
     pub(crate) fn is_admitted(&self) -> bool {
-        self.purge.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|summary| summary.admitted)
+        self.purge.lock().as_ref().is_some_and(|summary| summary.admitted)
     }
 
     /// Measures free disk space and sends the result to the shards. Sends nothing while space remains plentiful, or
@@ -377,22 +378,22 @@ impl NodeShared {
 
     /// Returns a snapshot of the outgoing gossip connections to other members.
     pub(crate) fn links(&self) -> Arc<BTreeMap<NodeId, Link>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.links.lock().clone()
     }
 
     /// Removes and returns all outgoing gossip connections to other members.
     pub(crate) fn take_links(&self) -> Arc<BTreeMap<NodeId, Link>> {
-        std::mem::take(&mut *self.links.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.links.lock())
     }
 
     /// Registers the outgoing gossip connection to a member.
     pub(crate) fn add_link(&self, node: NodeId, link: Link) {
-        Arc::make_mut(&mut self.links.lock().unwrap_or_else(PoisonError::into_inner)).insert(node, link);
+        Arc::make_mut(&mut self.links.lock()).insert(node, link);
     }
 
     /// Closes and removes the gossip connections to nodes that are no longer members.
     pub(crate) fn retain_links(&self, is_member: impl Fn(NodeId) -> bool) {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         Arc::make_mut(&mut links).retain(|node, link| {
             let keep = is_member(*node);
             if !keep {
@@ -530,9 +531,9 @@ impl NodeShared {
             },
             peers: view.map_or_default(|view| self.peers(&view)),
             s3_plain_http: self.config.s3.as_ref().is_some_and(|s3| s3.tls.exposes_plain_http(s3.listen)),
-            resolve_errors: self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            resolve_errors: self.resolve_errors.lock().clone(),
             backups: self.backups.status(self.peer_clocks.corrected_wall_time(self.clock.now())),
-            purge: self.purge.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            purge: self.purge.lock().clone(),
         }
     }
 
@@ -575,7 +576,7 @@ impl NodeShared {
             faults: health.faults,
             disk_failed_for: health.disk_failed_for,
             moves_idle_for: health.moves_idle_for,
-            performance: self.performance.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            performance: self.performance.lock().clone(),
             has_seeds: !self.config.seeds.is_empty(),
             has_stale_seeds: self.has_stale_seeds(),
             disk_used: self.disk_space.last().used,
@@ -742,7 +743,7 @@ impl NodeShared {
         let entry = |(name, &BucketUsage { objects, bytes }): (&BucketName, &BucketUsage)| {
             (name.to_string(), Usage { items: objects, live_items: objects, bytes })
         };
-        let usage = self.bucket_usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let usage = self.bucket_usage.lock();
         usage.iter().take(LISTED_BUCKETS_MAX).map(entry).collect()
     }
 

@@ -2,7 +2,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::{TARGETS, s3};
 
@@ -16,7 +17,7 @@ fn entries(directory: &str) -> Vec<PathBuf> {
 
 #[test]
 fn corpus_causes_no_panic_or_excessive_allocation() {
-    let _memory = MEMORY.lock().unwrap_or_else(PoisonError::into_inner);
+    let _memory = MEMORY.lock();
     assert_eq!(entries("").len(), TARGETS.len(), "`make fuzz` takes the targets from the directories");
     for target in TARGETS {
         for path in entries(target.name) {
@@ -29,7 +30,7 @@ fn corpus_causes_no_panic_or_excessive_allocation() {
 /// If the target's signatures stopped being accepted, it would silently cover nothing but authentication.
 #[test]
 fn valid_s3_scripts_succeed() {
-    let _memory = MEMORY.lock().unwrap_or_else(PoisonError::into_inner);
+    let _memory = MEMORY.lock();
     let mut paths = entries("s3");
     paths.retain(|path| path.file_name().unwrap().to_string_lossy().starts_with("valid-"));
     assert!(!paths.is_empty());

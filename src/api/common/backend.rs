@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::MutexGuard;
 use quorate_model::item_store::Attempt;
 use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{BucketName, BucketUsage};

@@ -1,9 +1,9 @@
 //! The client certificates that are in use, so that their expiry can be reported. A node has no other way to know them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quorate_pki::{CertTime, Role};
 use quorate_transport::session_lifetime::SESSION_AGE_MAX;
 
@@ -31,7 +31,7 @@ impl ClientCertificates {
         if matches!(role, Role::Node(_)) {
             return;
         }
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.0.lock();
         latest.insert(role.clone(), ClientHandshake { not_after, at: now });
         if latest.len() > IDENTITIES_MAX {
             let evicted = latest.iter().max_by_key(|(_, seen)| (now >= seen.at + RETENTION, seen.not_after));
@@ -44,7 +44,7 @@ impl ClientCertificates {
     /// Returns the identities that have connected recently.
     #[must_use]
     pub fn recent(&self, now: Instant) -> Vec<(Role, ClientHandshake)> {
-        let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest = self.0.lock();
         latest.iter().filter(|(_, seen)| now < seen.at + RETENTION).map(|(role, seen)| (role.clone(), *seen)).collect()
     }
 }

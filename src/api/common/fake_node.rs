@@ -4,12 +4,13 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::hmac;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_config::memory_plan::MemoryPlan;
 use quorate_model::item_store::Attempt;
 use quorate_model::jobs::JobOwners;
@@ -168,7 +169,7 @@ impl FakeBackend {
     }
 
     pub fn script(&self, script: ScriptedReply) {
-        self.state.lock().unwrap().script = Some(script);
+        self.state.lock().script = Some(script);
     }
 
     pub fn fail(&self, code: FailureCode, text: &str, stored: Vec<StoredCopy>) {
@@ -177,78 +178,78 @@ impl FakeBackend {
     }
 
     pub fn set_secret(&self, secret: &'static str) {
-        self.state.lock().unwrap().secret = Some(secret);
+        self.state.lock().secret = Some(secret);
     }
 
     /// Returns whether a scripted reply is still unused.
     pub fn is_scripted(&self) -> bool {
-        self.state.lock().unwrap().script.is_some()
+        self.state.lock().script.is_some()
     }
 
     pub fn last_request(&self) -> RecordedRequest {
-        self.state.lock().unwrap().requests.last().expect("no request was sent").clone()
+        self.state.lock().requests.last().expect("no request was sent").clone()
     }
 
     /// Returns the client that sent the latest request.
     pub fn last_client(&self) -> ClientIdentity {
-        self.state.lock().unwrap().clients.last().expect("no request was sent").clone()
+        self.state.lock().clients.last().expect("no request was sent").clone()
     }
 
     pub fn last_attempt(&self) -> Attempt {
-        self.state.lock().unwrap().last_attempt.expect("no request was sent")
+        self.state.lock().last_attempt.expect("no request was sent")
     }
 
     pub fn request_count(&self) -> usize {
-        self.state.lock().unwrap().requests.len()
+        self.state.lock().requests.len()
     }
 
     /// Returns the number of requests that were submitted, including the scripted ones.
     pub fn submitted(&self) -> usize {
-        self.state.lock().unwrap().clients.len()
+        self.state.lock().clients.len()
     }
 
     /// Returns the number of requests that were willing to wait for admission.
     pub fn queued(&self) -> usize {
-        self.state.lock().unwrap().queued
+        self.state.lock().queued
     }
 
     pub fn revoke_grants(&self) {
-        self.state.lock().unwrap().is_revoked = true;
+        self.state.lock().is_revoked = true;
     }
 
     /// Makes the rate quota of all principals admit only this many more requests.
     pub fn set_quota(&self, requests: u32) {
-        self.state.lock().unwrap().quota = Some(requests);
+        self.state.lock().quota = Some(requests);
     }
 
     /// Trims all rows of the feed logs, which expires the cursors that have not passed them.
     pub fn trim_feed(&self) {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         state.feed_trimmed = state.feed_log.len();
     }
 
     pub fn audit_events(&self) -> Vec<AuditEvent> {
-        self.state.lock().unwrap().audit_events.clone()
+        self.state.lock().audit_events.clone()
     }
 
     /// Stops the corrected clock at `time`.
     pub fn set_time(&self, time: WallTime) {
-        self.state.lock().unwrap().time = Some(time);
+        self.state.lock().time = Some(time);
     }
 
     /// Returns a copy of all items.
     pub fn items(&self) -> BTreeMap<Address, Siblings> {
-        self.state.lock().unwrap().items.clone()
+        self.state.lock().items.clone()
     }
 
     /// Replaces all items.
     pub fn set_items(&self, items: BTreeMap<Address, Siblings>) {
-        self.state.lock().unwrap().items = items;
+        self.state.lock().items = items;
     }
 
     /// Returns the value of the first live version at `address`.
     pub fn value(&self, address: &Address) -> Option<Bytes> {
-        let state = self.state.lock().unwrap();
+        let state = self.state.lock();
         state
             .items
             .get(address)
@@ -307,7 +308,7 @@ impl FakeBackend {
     async fn wait_for_changes(&self, request: &ChangesRequest) {
         while let Some(view) = &self.view {
             let written = self.written.notified();
-            let reply = changes(&self.state.lock().unwrap(), view, request, self.instant());
+            let reply = changes(&self.state.lock(), view, request, self.instant());
             if request.start == LogStart::End || reply.status != LogStatus::Open || !reply.entries.is_empty() {
                 return;
             }
@@ -319,7 +320,7 @@ impl FakeBackend {
         let Some(view) = &self.view else {
             return Err(Failure::uninitialized());
         };
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         let bad = |text: String| Failure::new(FailureCode::BadInput, text);
         let mut out = Vec::new();
         let reply = match kind {
@@ -471,7 +472,7 @@ impl Backend for FakeBackend {
     fn record_request(&self, _: crate::request_record::RequestRecord) {}
 
     fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure> {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         state.clients.push(request.client.clone());
         state.last_attempt = Some(request.attempt);
         if let RequestBody::Update(update) = &request.body {
@@ -491,7 +492,7 @@ impl Backend for FakeBackend {
     }
 
     fn submit_queued<'a>(&'a self, request: &'a ShardRequest<'_>) -> BoxFuture<'a, Result<PendingReply, Failure>> {
-        self.state.lock().unwrap().queued += 1;
+        self.state.lock().queued += 1;
         Box::pin(async { self.submit(request) })
     }
 
@@ -500,7 +501,7 @@ impl Backend for FakeBackend {
     }
 
     fn now(&self) -> WallTime {
-        self.state.lock().unwrap().time.unwrap_or_else(wall_clock)
+        self.state.lock().time.unwrap_or_else(wall_clock)
     }
 
     fn agreed_time(&self) -> Option<WallTime> {
@@ -508,7 +509,7 @@ impl Backend for FakeBackend {
     }
 
     fn is_clock_confirmed(&self) -> bool {
-        self.state.lock().unwrap().time.is_none()
+        self.state.lock().time.is_none()
     }
 
     fn instant(&self) -> Instant {
@@ -516,7 +517,7 @@ impl Backend for FakeBackend {
     }
 
     fn admit_request(&self, _: &Role) -> Result<(), Failure> {
-        if let Some(quota) = &mut self.state.lock().unwrap().quota {
+        if let Some(quota) = &mut self.state.lock().quota {
             *quota =
                 quota.checked_sub(1).ok_or_else(|| Failure::overloaded("rate quota", Duration::from_millis(10)))?;
         }
@@ -540,17 +541,17 @@ impl Backend for FakeBackend {
     }
 
     fn bucket_usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
-        self.bucket_usage.lock().unwrap()
+        self.bucket_usage.lock()
     }
 
     fn record_job_ages(&self, _: BTreeMap<&'static str, Duration>) {}
 
     fn audit(&self, _: WallTime, event: AuditEvent) {
-        self.state.lock().unwrap().audit_events.push(event);
+        self.state.lock().audit_events.push(event);
     }
 
     fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
-        let secret = self.state.lock().unwrap().secret.unwrap_or(SECRET);
+        let secret = self.state.lock().secret.unwrap_or(SECRET);
         Ok((self.authenticate(id)?, AccessSecret::new(secret.to_owned())))
     }
 
@@ -564,7 +565,7 @@ impl Backend for FakeBackend {
     }
 
     fn authorize(&self, _: &Role, _: Resource<'_>, _: AccessLevel) -> Result<(), Failure> {
-        match self.state.lock().unwrap().is_revoked {
+        match self.state.lock().is_revoked {
             true => Err(Failure::new(FailureCode::NotAllowed, "no grant")),
             false => Ok(()),
         }

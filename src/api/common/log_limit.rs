@@ -1,8 +1,9 @@
 //! Rate limiting for log lines that unauthenticated clients can trigger at will. Each line that is written reports how
 //! many events it covers.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// The minimum interval between two log lines of one kind, which allows at most 8,640 per day.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -18,7 +19,7 @@ impl RateLimitedLog {
     }
 
     fn record_at(&self, now: Instant) -> Option<u64> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let (last_logged, count) = &mut *state;
         *count += 1;
         if last_logged.is_some_and(|last_logged| now < last_logged + LOG_INTERVAL) {

@@ -16,10 +16,11 @@
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::timeline::{Component, OwnTimes, Span, Timeline, covered};
 use quorate_protocol::types::Instant;
 use quorate_protocol::wire::{
@@ -375,7 +376,7 @@ impl OpenRecord {
 /// shows what the client was waiting for.
 impl Drop for OpenRecord {
     fn drop(&mut self) {
-        let Some(mut open) = self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(mut open) = self.0.get_mut().take() else { return };
         open.0.set_error(Outcome::Failed, "disconnected", "the connection was closed before the response");
         Self::submit(open);
     }
@@ -418,7 +419,7 @@ impl RequestRecorder {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(RequestRecord, Arc<dyn Backend>)>> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.0.lock()
     }
 }
 

@@ -1,11 +1,12 @@
 //! Response counts and latencies of HTTP requests, per route.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use quorate_protocol::types::{Histogram, Seconds};
 use quorate_protocol::wire::{ClientInterface, FailureCode, RequestCounts, RequestOutcome};
 
@@ -33,7 +34,7 @@ impl HttpCounters {
         status: StatusCode,
         elapsed: Duration,
     ) {
-        let (routes, client_requests) = &mut *self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let (routes, client_requests) = &mut *self.stats.lock();
         if let Some(interface) = interface {
             client_requests.record(interface, Outcome::from(status).counted(elapsed));
         }
@@ -47,7 +48,7 @@ impl HttpCounters {
 
     /// Records a client request of a front end that keeps its own statistics instead of routes.
     pub fn record_request(&self, interface: ClientInterface, outcome: RequestOutcome) {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner).1.record(interface, outcome);
+        self.stats.lock().1.record(interface, outcome);
     }
 
     /// Records a request that a listener rejected before routing it.
@@ -58,7 +59,7 @@ impl HttpCounters {
     /// Returns the counts of the client requests since the node started.
     #[must_use]
     pub fn client_requests(&self) -> RequestCounts {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner).1
+        self.stats.lock().1
     }
 
     /// Returns the counter of requests that were rejected because an HTTP memory budget was exhausted.
@@ -70,7 +71,7 @@ impl HttpCounters {
     /// Returns a snapshot of the per-route stats.
     #[must_use]
     pub fn stats(&self) -> HttpStats {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+        self.stats.lock().0.clone()
     }
 }
 

@@ -16,11 +16,12 @@
 //! node adds up what its requests cause, subtracts that after its lifetime, and reports the sum to the others.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::access::{Overhead, OverheadStatus, QuotaStatus, QuotaSubject};
 use quorate_protocol::wire::Failure;
 use quorate_report::units;
@@ -79,7 +80,7 @@ struct RecentBytes {
 impl RecentBytes {
     /// Starts the `lifetime` of the finished bytes.
     fn sample(&self, now: Instant, lifetime: Duration) {
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.samples.lock();
         let bytes @ 1.. = self.finished.swap(0, SeqCst) else { return };
         let is_full = samples.len() == SAMPLES_MAX;
         match samples.back_mut() {
@@ -92,7 +93,7 @@ impl RecentBytes {
     }
 
     fn expire(&self, time: Instant) {
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.samples.lock();
         let expired = samples.partition_point(|(end, _)| *end <= time);
         self.total.fetch_sub(samples.drain(..expired).map(|(_, bytes)| bytes).sum(), SeqCst);
     }
@@ -309,7 +310,7 @@ impl StorageMeter {
     }
 
     fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 }
 

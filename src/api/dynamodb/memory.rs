@@ -10,9 +10,10 @@
 //! block itself. A response outlasts its request, so it may exceed the share only while the budget is otherwise nearly
 //! idle. It is then no longer idle for any other, until that response is sent.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_dynamodb::{Error, ResponseQuota};
 use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge, StoreAccounting};
 use quorate_protocol::wire::{Failure, GetReply};
@@ -114,7 +115,7 @@ impl RequestMemory {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Reservations>> {
-        self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reservations.lock()
     }
 
     fn charge_read(&self, client: &ClientIdentity, bytes: usize) -> Result<(), Failure> {

@@ -1,7 +1,8 @@
 //! The state of the DynamoDB API in one node: its access to the shards, memory budget, caches and counters.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_config::server::DynamoDbConfig;
 use quorate_dynamodb::{Call, Database, DecodedRequest, Session};
 use quorate_frontend::{Backend, BufferKind, NodeItemStore, RetryPolicy, ShardClient};
@@ -57,7 +58,7 @@ impl DynamoDbShared {
     }
 
     pub(crate) fn lock_stats(&self) -> MutexGuard<'_, DynamoDbStats> {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stats.lock()
     }
 }
 

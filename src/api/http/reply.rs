@@ -4,13 +4,12 @@
 //! 300 (Multiple Choices), because a client that mistook the first one for the value would discard the others with its
 //! next write. A client that accepts `application/json` gets the JSON form and status 200 in both cases.
 
-use std::sync::{Mutex, PoisonError};
-
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge, StoreAccounting};
 use quorate_model::json;
 use quorate_protocol::register::{Outcome, Revision};
@@ -165,7 +164,7 @@ impl ReplyCharges {
 
     /// Takes the charge for all items so far, which the response should hold.
     pub(crate) fn take(&self, client: &ClientIdentity) -> Result<MemoryCharge, Failure> {
-        let total = self.total.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let total = self.total.lock().take();
         total.map_or_else(|| self.memory.charge(client, 0), Ok)
     }
 }
@@ -173,7 +172,7 @@ impl ReplyCharges {
 impl StoreAccounting for ReplyCharges {
     fn charge_reply(&self, client: &ClientIdentity, reply: &GetReply) -> Result<(), Failure> {
         let bytes = (self.item_bytes)(reply);
-        match &mut *self.total.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &mut *self.total.lock() {
             Some(total) => self.memory.extend(client, total, bytes, self.overdraft_bytes)?,
             empty => *empty = Some(self.memory.charge(client, bytes)?),
         }

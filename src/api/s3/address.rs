@@ -5,12 +5,12 @@
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
 use axum::http::header::HOST;
 use axum::http::uri::Authority;
+use parking_lot::Mutex;
 use quorate_model::objects::{BucketName, NameError, ObjectError, ObjectName};
 
 use crate::error::{S3Error, S3Result, s3_error, to_s3_error};
@@ -99,7 +99,7 @@ impl HostNameGuard {
     /// Fails if the host name is unknown and starts with the name of an existing bucket that the caller can read.
     pub(super) async fn check(&self, request: &S3Request) -> S3Result<()> {
         let AddressingStyle::AssumedPath(host) = &request.address.style else { return Ok(()) };
-        let absent = || self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        let absent = || self.absent.lock();
         for (end, _) in host.match_indices('.') {
             let Ok(bucket) = BucketName::new(&host[..end]) else { continue };
             if absent().get(&bucket).is_some_and(|at| at.elapsed() < ABSENCE_TTL) || !request.caller.may_read(&bucket) {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use axum::http::HeaderMap;
@@ -14,6 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use crc_fast::CrcAlgorithm;
 use futures_util::TryStreamExt as _;
 use md5::{Digest as _, Md5};
+use parking_lot::Mutex;
 use quorate_model::objects::{ByteSource, ChecksumType, ObjectDigest, ObjectLabels};
 
 use crate::auth::Trailers;
@@ -273,7 +274,7 @@ impl BodyHasher {
     }
 
     pub(super) fn update(&self, bytes: &[u8]) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         state.md5.update(bytes);
         for (_, checksum) in &mut state.checksums {
             checksum.update(bytes);
@@ -283,7 +284,7 @@ impl BodyHasher {
 
     /// Verifies the body against its declared length and checksums, and returns its ETag and checksums.
     pub(super) fn finish(&self, declared: &ExpectedChecksums) -> io::Result<ObjectDigest> {
-        let state = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let state = std::mem::take(&mut *self.0.lock());
         let md5 = state.md5.finalize();
         let headers = state.checksums.into_iter().map(|(header, state)| (header.to_owned(), state.finish())).collect();
         declared.verify(state.bytes, &md5, &headers).map_err(io::Error::other)?;

@@ -1,13 +1,14 @@
 //! An authorized S3 request, as the handler of an operation receives it.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::http::HeaderMap;
 use axum::http::header::{AsHeaderName, CONTENT_LENGTH, HOST};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
+use parking_lot::Mutex;
 use quorate_config::server::ListenerTls;
 use quorate_frontend::{NodeItemStore, StorageMeter};
 use quorate_model::item_store::Attempt;
@@ -125,7 +126,7 @@ impl S3Request {
     }
 
     pub(super) fn take_body(&self) -> BodyStream {
-        self.body.lock().unwrap_or_else(PoisonError::into_inner).take().expect("a handler reads the body only once")
+        self.body.lock().take().expect("a handler reads the body only once")
     }
 
     /// Returns the checksums that the request declares for its body.

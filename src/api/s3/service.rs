@@ -1,6 +1,6 @@
 //! The HTTP service that takes an S3 request from parsing to its response.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::body::HttpBody as _;
@@ -10,6 +10,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either};
+use parking_lot::Mutex;
 use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::sigv4::set_response_date;
 use quorate_frontend::{HttpPeer, Router, request_record, use_standard_header_case};

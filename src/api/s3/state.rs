@@ -1,8 +1,9 @@
 //! The connection of the S3 API to its node, with its budgets, caches and counters.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_config::server::S3Config;
 use quorate_frontend::sigv4::Verifier;
 use quorate_frontend::{
@@ -66,7 +67,7 @@ impl S3Shared {
     }
 
     pub(crate) fn lock_stats(&self) -> MutexGuard<'_, ObjectStats> {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stats.lock()
     }
 
     /// Returns an item store whose requests count against the quotas of `client`.

@@ -1,9 +1,10 @@
 //! The task that runs the node's [`ObjectJobs`], and logs and counts their work.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::MutexGuard;
 use quorate_frontend::{NodeItemStore, spawn_restarting};
 use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{

@@ -32,11 +32,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quorate_protocol::wire::CompactionProgress;
 use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, WriteBatch, WriteOptions};
@@ -49,7 +50,7 @@ use crate::space::{
     BlobUsage, PinnedBytes, REPLACED_BYTES_MIN, SpaceChange, SpaceUsage, blob_usage, live_table_bytes, oldest_pin,
     scale, write_with_replaced,
 };
-use crate::threads::{StorageThread, lock};
+use crate::threads::StorageThread;
 use crate::tuning::{BASE_LEVEL_BYTES_MIN, COMPACTION_BYTES_MAX};
 
 /// Interval at which the compactor checks the free space and the administrator's requests.
@@ -187,18 +188,18 @@ impl CompactionControl {
     /// Requests a compaction of all column families. One that is in progress starts over, so that it covers all earlier
     /// deletes.
     pub fn start(&self) {
-        *lock(&self.manual) = ManualCompaction { requested: true, progress: Some(CompactionProgress::default()) };
+        *self.manual.lock() = ManualCompaction { requested: true, progress: Some(CompactionProgress::default()) };
     }
 
     /// Returns the progress of the latest requested compaction, if this process has had one.
     #[must_use]
     pub fn progress(&self) -> Option<CompactionProgress> {
-        lock(&self.manual).progress.clone()
+        self.manual.lock().progress.clone()
     }
 
     /// Publishes the progress of a manual pass. Returns `false` instead if a newer request supersedes the pass.
     fn publish(&self, progress: &CompactionProgress) -> bool {
-        let mut manual = lock(&self.manual);
+        let mut manual = self.manual.lock();
         if !manual.requested {
             manual.progress = Some(progress.clone());
         }
@@ -277,7 +278,7 @@ impl<F: Fn() -> u64> Compactor<F> {
     fn run(mut self) {
         let mut last_pass = Instant::now();
         while !self.is_stopping() {
-            if std::mem::take(&mut lock(&self.control.manual).requested) {
+            if std::mem::take(&mut self.control.manual.lock().requested) {
                 self.manual_pass();
             } else if self.disk_trigger().is_some() || last_pass.elapsed() >= PASS_INTERVAL {
                 self.automatic_pass();
@@ -340,7 +341,7 @@ impl<F: Fn() -> u64> Compactor<F> {
             self.resize_base_levels(&candidates);
         }
         for (family, mut usage) in candidates {
-            if self.is_stopping() || lock(&self.control.manual).requested {
+            if self.is_stopping() || self.control.manual.lock().requested {
                 return;
             }
             usage.replaced = usage.replaced.saturating_sub(family.space.pinned().kept_by(oldest_pin(&self.database)));

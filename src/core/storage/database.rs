@@ -18,8 +18,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, RwLock};
 use quorate_protocol::replica::ReadError;
 use quorate_protocol::types::PartitionId;
 use rocksdb::properties::PropName;
@@ -39,7 +40,6 @@ use crate::salvage::gate::SwapGate;
 use crate::stats::SharedStats;
 use crate::sync_queue::SyncQueue;
 use crate::sync_watermark::SyncWatermark;
-use crate::threads::lock;
 use crate::tuning::{CfOptions, Tuning};
 use crate::written_rows::CopyBudget;
 
@@ -156,7 +156,7 @@ impl Database {
     /// Looks up a column family by name, which costs a lock, a search and two reference count updates. Meant for
     /// threads that access the disk anyway; shards cache their handles.
     pub(crate) fn resolve(&self, name: CfName) -> Option<OpenFamily<'_>> {
-        self.open.with_dependent(|_, all| all.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned())
+        self.open.with_dependent(|_, all| all.read().get(&name).cloned())
     }
 
     /// Returns the RocksDB handle of the column family `name`, if it exists.
@@ -189,9 +189,7 @@ impl Database {
 
     /// Returns all column families in name order.
     pub(crate) fn families(&self) -> Vec<Arc<ColumnFamily>> {
-        self.open.with_dependent(|_, all| {
-            all.read().unwrap_or_else(PoisonError::into_inner).values().map(|(family, _)| Arc::clone(family)).collect()
-        })
+        self.open.with_dependent(|_, all| all.read().values().map(|(family, _)| Arc::clone(family)).collect())
     }
 
     /// Returns the partitions stored on this node, in ascending order.
@@ -231,7 +229,7 @@ impl Database {
                 options.set_move_files(true);
                 db.ingest_external_file_cf_opts(&handle, &options, files).map_err(failed)?;
             }
-            let mut all = all.write().unwrap_or_else(PoisonError::into_inner);
+            let mut all = all.write();
             let old = all.insert(name, (Arc::clone(&family), handle));
             // Under the lock, so that a shard learns of the swap no later than of a read from the new column family.
             let old = old.inspect(|(old, _)| old.mark_replaced());
@@ -247,9 +245,7 @@ impl Database {
     pub(crate) fn drop_family(&self, name: CfName) -> Result<(), DiskFailure> {
         // Otherwise a swap in progress could bring the column family back.
         let _swap = self.swap_gate.begin_swap(name);
-        let is_removed = self
-            .open
-            .with_dependent(|_, all| all.write().unwrap_or_else(PoisonError::into_inner).remove(&name).is_some());
+        let is_removed = self.open.with_dependent(|_, all| all.write().remove(&name).is_some());
         if !is_removed {
             return Ok(());
         }
@@ -274,7 +270,7 @@ impl Database {
     /// Runs `write` under the commit lock and returns the commit's sequence number. If `write` fails, all later commits
     /// fail too.
     pub(crate) fn commit(&self, write: impl FnOnce() -> Result<(), String>) -> Result<u64, DiskFailure> {
-        let _guard = lock(&self.commit_lock);
+        let _guard = self.commit_lock.lock();
         self.check_failure()?;
         let _running = self.stats.io.writes.start();
         // After a full disk or an I/O error, only a restart brings the log back to a known state.
@@ -368,18 +364,18 @@ impl Database {
     }
 
     pub(crate) fn is_corrupt(&self, name: CfName) -> bool {
-        lock(&self.corrupt_families).contains(&name)
+        self.corrupt_families.lock().contains(&name)
     }
 
     pub(crate) fn forget_corruption(&self, name: CfName) {
-        let mut names = lock(&self.corrupt_families);
+        let mut names = self.corrupt_families.lock();
         names.remove(&name);
         self.stats.set_corrupt_families(names.len());
     }
 
     /// Marks a column family as corrupt, and logs an error the first time. The flusher thread persists the mark.
     pub(crate) fn record_corruption(&self, name: CfName, message: &str) {
-        let mut names = lock(&self.corrupt_families);
+        let mut names = self.corrupt_families.lock();
         // A read can outlast the drop of its column family.
         let first = self.family(name).is_some() && names.insert(name);
         self.stats.set_corrupt_families(names.len());
@@ -397,7 +393,7 @@ impl Database {
 
     /// Returns the column families in which corruption was detected.
     pub(crate) fn corrupt_families(&self) -> BTreeSet<CfName> {
-        lock(&self.corrupt_families).clone()
+        self.corrupt_families.lock().clone()
     }
 
     /// Advances the coarse clock that measures the age of unflushed memtable writes. At four ticks per second, it wraps

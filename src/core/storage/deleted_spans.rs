@@ -9,13 +9,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use crate::column_family::CfName;
-use crate::threads::lock;
 
 /// The number of deletions below which a read reports nothing. So few cost it next to nothing.
 const READ_DELETIONS_MIN: u64 = 16;
@@ -76,7 +75,7 @@ impl DeletedSpans {
             return;
         }
         let span = DeletedSpan { family, keys: keys(), deletions };
-        let mut reports = lock(&self.0);
+        let mut reports = self.0.lock();
         reports.deletions += deletions;
         if let Some(known) = reports.spans.iter_mut().find(|known| known.overlaps(&span)) {
             known.keys = span.keys.start.min(known.keys.start.clone())..span.keys.end.max(known.keys.end.clone());
@@ -90,14 +89,14 @@ impl DeletedSpans {
 
     /// Returns the approximate time that reads have spent on deletions since the last call.
     pub(crate) fn take_read_time(&self) -> Duration {
-        Duration::from_nanos(std::mem::take(&mut lock(&self.0).deletions).saturating_mul(DELETION_NANOS))
+        Duration::from_nanos(std::mem::take(&mut self.0.lock().deletions).saturating_mul(DELETION_NANOS))
     }
 
     /// Removes and returns the span that has cost reads the most, if any is worth a compaction.
     ///
     /// The spans of a column family count together, because the compaction of one tends to cover the others.
     pub(crate) fn take_costliest(&self) -> Option<DeletedSpan> {
-        let spans = &mut lock(&self.0).spans;
+        let spans = &mut self.0.lock().spans;
         let mut totals = BTreeMap::<CfName, u64>::new();
         for span in spans.iter() {
             *totals.entry(span.family).or_default() += span.deletions;
@@ -109,6 +108,6 @@ impl DeletedSpans {
 
     /// Forgets the reports that arrived for the span `compacted` while it was being compacted.
     pub(crate) fn forget(&self, compacted: &DeletedSpan) {
-        lock(&self.0).spans.retain(|span| !span.overlaps(compacted));
+        self.0.lock().spans.retain(|span| !span.overlaps(compacted));
     }
 }

@@ -8,9 +8,10 @@
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_protocol::replica::ReadError;
 
 /// A unit of blocking work that reports its own result.
@@ -189,7 +190,7 @@ impl<J: Job> JobQueue<J> {
             let has_memory = state.running < 2 || state.running * J::weight(context) < self.limits.threads;
             let Some(job) = has_memory.then(|| state.pop(self.bulk_max)).flatten() else {
                 state.idle_threads += 1;
-                state = self.not_empty.wait(state).unwrap_or_else(PoisonError::into_inner);
+                self.not_empty.wait(&mut state);
                 state.idle_threads -= 1;
                 state.is_waking = false;
                 continue;
@@ -221,7 +222,7 @@ impl<J: Job> JobQueue<J> {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState<J>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -22,9 +22,10 @@
 //! for the affected records.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_protocol::replica::KeyKind;
 use rocksdb::{WriteBatch, WriteOptions};
 
@@ -37,7 +38,6 @@ use crate::rebuild::RebuildError;
 use crate::salvage::quarantine;
 use crate::salvage::reader::{RowLookup, SalvageReader};
 use crate::salvage::stage::CopyMode;
-use crate::threads::lock;
 
 /// The key in `hints` of the list of names, and the prefix of the records.
 const BACKUP_KEY: &[u8] = &[0, 0xff];
@@ -56,11 +56,11 @@ pub(crate) struct MetaCache {
 impl MetaCache {
     /// Returns all records, unless some were unreadable at startup.
     pub(crate) fn records(&self) -> Option<Arc<Records>> {
-        lock(&self.records).clone()
+        self.records.lock().clone()
     }
 
     fn is_backed_up_to(&self, hints: &Arc<ColumnFamily>) -> bool {
-        lock(&self.backed_up_to).ptr_eq(&Arc::downgrade(hints))
+        self.backed_up_to.lock().ptr_eq(&Arc::downgrade(hints))
     }
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn load(database: &Database) -> Result<(), RebuildError> {
         tracing::error!("the node's metadata is corrupt, and its backup is missing or corrupt");
         None
     };
-    *lock(&database.meta_cache.records) = records.map(Arc::new);
+    *database.meta_cache.records.lock() = records.map(Arc::new);
     Ok(())
 }
 
@@ -131,12 +131,12 @@ pub(crate) fn write(database: &Database, changes: &[MetaChange]) -> Result<(), S
         batch.delete_cf(&hints.handle, BACKUP_KEY);
     }
     database.db().write(batch).map_err(rocksdb::Error::into_string)?;
-    *lock(&cache.records) = records.map(Arc::new);
+    *cache.records.lock() = records.map(Arc::new);
     if !changes.is_empty() {
         meta.family.mark_dirty(database.tick());
     }
     hints.family.mark_dirty(database.tick());
-    *lock(&cache.backed_up_to) = Arc::downgrade(&hints.family);
+    *cache.backed_up_to.lock() = Arc::downgrade(&hints.family);
     Ok(())
 }
 
@@ -161,7 +161,7 @@ pub(crate) fn rebuild_if_corrupt(database: &Database) -> Result<(), RebuildError
     let (configs, _) = reader.rows(KeyKind::ReplicaConfig)?;
     quarantine::add_files(&reader, CopyMode::Discard)?;
     // The earlier backup may be in a corrupt block too.
-    *lock(&database.meta_cache.backed_up_to) = Weak::new();
+    *database.meta_cache.backed_up_to.lock() = Weak::new();
     database.commit(|| write(database, &[]))?;
     database.sync()?;
     database.sync_watermark()?;

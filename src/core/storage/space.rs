@@ -21,8 +21,7 @@
 //! it ignores the compression of blobs and of large column families. That makes a merge start early, and the merge
 //! corrects the estimate. It is too low if values are overwritten with others that are as long but compress better.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::replica::{DigestCodec, DigestKey, KeyKind, ReadError};
 use rocksdb::properties::{AGGREGATED_TABLE_PROPERTIES, CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE, SSTABLES};
 use rocksdb::{ReadOptions, WriteBatch, WriteOptions};
@@ -63,7 +62,7 @@ struct TrackerState {
 
 impl SpaceTracker {
     fn lock(&self) -> MutexGuard<'_, TrackerState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn pinned(&self) -> PinnedBytes {

@@ -4,14 +4,13 @@
 //! of perhaps 100 column families. Measuring the log reads a directory. The flusher thread therefore takes a sample
 //! every two seconds and stores it here. Fsyncs and corruption are recorded immediately by the threads involved.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_protocol::types::{Histogram, PartitionId, Seconds};
 
 use crate::io_progress::IoProgress;
-use crate::threads::lock;
 
 /// The latest storage stats, shared between the storage threads and the metrics endpoint. They survive a reopening of
 /// the database.
@@ -30,10 +29,10 @@ impl SharedStats {
     /// families.
     #[must_use]
     pub fn snapshot(&self) -> StorageStats {
-        let sample = lock(&self.sample).clone();
+        let sample = self.sample.lock().clone();
         StorageStats {
             writes_stopped: self.io.are_writes_stopped.load(Ordering::Relaxed),
-            fsync_times: *lock(&self.fsyncs),
+            fsync_times: *self.fsyncs.lock(),
             corrupt: self.corrupt_families.load(Ordering::Relaxed),
             quarantine_bytes: self.quarantine_bytes.load(Ordering::Relaxed),
             ..sample
@@ -43,24 +42,24 @@ impl SharedStats {
     /// Returns the total size in bytes of all partitions, as of the latest sample.
     #[must_use]
     pub fn item_bytes(&self) -> u64 {
-        lock(&self.sample).partitions.iter().map(|(_, bytes)| bytes).sum()
+        self.sample.lock().partitions.iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// Returns the estimated part of [`Self::item_bytes`] that compaction would free.
     #[must_use]
     pub fn obsolete_bytes(&self) -> u64 {
-        lock(&self.sample).obsolete_bytes
+        self.sample.lock().obsolete_bytes
     }
 
     /// Returns the stats of the chunk files, as of the latest sample.
     #[must_use]
     pub fn chunks(&self) -> ChunkStats {
-        lock(&self.sample).chunks
+        self.sample.lock().chunks
     }
 
     /// Records the duration of one fsync.
     pub(crate) fn record_fsync(&self, time: Duration) {
-        lock(&self.fsyncs).record_time(time);
+        self.fsyncs.lock().record_time(time);
     }
 
     /// Sets the number of column families that have a corrupt block.
@@ -74,7 +73,7 @@ impl SharedStats {
 
     /// Publishes `stats` as the latest sample of RocksDB and disk stats.
     pub(crate) fn set_sample(&self, mut stats: StorageStats) {
-        let mut sample = lock(&self.sample);
+        let mut sample = self.sample.lock();
         // Counters must not decrease, although RocksDB resets them when it is reopened.
         stats.write_delays = stats.write_delays.max(sample.write_delays);
         stats.write_stops = stats.write_stops.max(sample.write_stops);

@@ -1,12 +1,12 @@
 //! The sync queue, which carries fsync requests and disk failure reports to the fsync thread.
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use quorate_protocol::types::Durability;
 
 use crate::callbacks::ShardCallbacks;
-use crate::threads::lock;
 
 /// The shared state through which shards request an fsync and any thread reports a disk failure.
 #[derive(Debug, Default)]
@@ -40,14 +40,14 @@ pub(crate) enum SyncAction {
 impl SyncQueue {
     /// Registers a shard for durability and failure notifications until its callbacks are dropped.
     pub(crate) fn register(&self, callbacks: &Arc<ShardCallbacks>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.shards.retain(|shard| shard.strong_count() > 0);
         state.shards.push(Arc::downgrade(callbacks));
     }
 
     /// Requests an fsync of all commits up to `sequence`.
     pub(crate) fn request(&self, sequence: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if sequence <= state.requested {
             return;
         }
@@ -60,18 +60,18 @@ impl SyncQueue {
 
     /// Wakes the fsync thread to notify every shard of a disk failure.
     pub(crate) fn report_failure(&self) {
-        lock(&self.state).failed = true;
+        self.state.lock().failed = true;
         self.changed.notify_one();
     }
 
     /// Records that all commits up to `sequence` are durable.
     pub(crate) fn set_synced(&self, sequence: u64) {
-        lock(&self.state).synced = sequence;
+        self.state.lock().synced = sequence;
     }
 
     /// Signals the fsync thread to stop.
     pub(crate) fn stop(&self) {
-        lock(&self.state).stopping = true;
+        self.state.lock().stopping = true;
         self.changed.notify_one();
     }
 
@@ -82,7 +82,7 @@ impl SyncQueue {
         durability: Durability,
         interval: Duration,
     ) -> SyncAction {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let deadline = Instant::now() + interval;
         loop {
             if state.failed {
@@ -101,8 +101,7 @@ impl SyncQueue {
                 Durability::Sync | Durability::Os => Duration::from_secs(60),
             };
             state.waiting = true;
-            let woken = self.changed.wait_timeout(state, wait).unwrap_or_else(PoisonError::into_inner);
-            state = woken.0;
+            self.changed.wait_for(&mut state, wait);
             state.waiting = false;
         }
     }
@@ -110,7 +109,7 @@ impl SyncQueue {
     /// Returns the callbacks of all running shards. They must be invoked without the lock, because a callback may
     /// request the next fsync.
     pub(crate) fn shards(&self) -> Vec<Arc<ShardCallbacks>> {
-        lock(&self.state).shards.iter().filter_map(Weak::upgrade).collect()
+        self.state.lock().shards.iter().filter_map(Weak::upgrade).collect()
     }
 }
 

@@ -25,8 +25,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::live_files::{CURRENT_FILE, if_found};
@@ -134,7 +134,7 @@ impl SyncWatermark {
 
     /// Fsyncs and records the manifest, if it has grown or been replaced since the last call.
     pub(crate) fn advance_manifest(&self, directory: &Path) -> io::Result<()> {
-        let mut prefix = self.manifest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut prefix = self.manifest.lock();
         let Some((number, file)) = open_manifest(directory)? else { return Ok(()) };
         if number != prefix.number {
             // A power loss must not bring back the previous `CURRENT`.
@@ -155,7 +155,7 @@ impl SyncWatermark {
 
     /// Records that the log is fsynced up to `sequence`. The first call replaces the stored value, even a higher one.
     pub(crate) fn advance(&self, sequence: u64) -> io::Result<()> {
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = self.written.lock();
         if Some(sequence) > *written {
             let words = MASKS.map(|mask| (sequence ^ mask).to_be_bytes());
             self.file.write_all_at(words.as_flattened(), 0)?;

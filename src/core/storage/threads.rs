@@ -1,7 +1,6 @@
 //! The handle of a background thread, and the locking of state that the storage threads share.
 
 use std::sync::mpsc::{self, Receiver};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::{fmt, io};
 
@@ -47,9 +46,4 @@ impl fmt::Debug for StorageThread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("StorageThread")
     }
-}
-
-/// Locks `mutex`, even if a thread has panicked while holding it.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

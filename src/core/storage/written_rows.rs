@@ -14,13 +14,12 @@
 //! scans then sort the memtable, as they do during a flush and in a snapshot.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
+use parking_lot::Mutex;
 use quorate_protocol::replica::{DigestKey, Mutation, RowCursor};
-
-use crate::threads::lock;
 
 /// Maximum number of buckets remembered per table and partition. A seek costs as much as merging twenty copies.
 const BUCKETS_MAX: usize = 64;
@@ -76,7 +75,7 @@ impl WrittenRows {
     /// contain the row could drop its copy.
     pub(crate) fn record(&self, mutation: &Mutation, budget: &CopyBudget) {
         let Some(DigestKey { table_prefix, hash, .. }) = DigestKey::parse(&mutation.key) else { return };
-        let tables = &mut lock(&self.0).by_prefix;
+        let tables = &mut self.0.lock().by_prefix;
         let Some(table) = tables.get_mut(table_prefix) else {
             if tables.len() < TABLES_MAX {
                 tables.insert(table_prefix.to_vec(), TableRows { buckets: vec![hash], ..TableRows::default() });
@@ -101,7 +100,7 @@ impl WrittenRows {
     /// Drops the buckets and copies of the tables that have overflowed, and calls `flush`, which must end the
     /// active memtable if it succeeds.
     pub(crate) fn flush<E>(&self, flush: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
-        let mut tables = lock(&self.0);
+        let mut tables = self.0.lock();
         for table in tables.by_prefix.values_mut().filter(|table| table.has_overflowed) {
             *table = TableRows { has_overflowed: true, ..TableRows::default() };
         }
@@ -110,7 +109,7 @@ impl WrittenRows {
         let number = tables.flushes;
         drop(tables);
         flush()?;
-        let mut tables = lock(&self.0);
+        let mut tables = self.0.lock();
         tables.awaits_flush &= tables.flushes != number;
         Ok(())
     }
@@ -121,12 +120,12 @@ impl WrittenRows {
         let entry_bytes = 2 * size_of::<(Vec<u8>, TableRows)>();
         let bytes =
             |(prefix, table): (&Vec<u8>, &TableRows)| prefix.len() + table.buckets.capacity() * size_of::<u64>();
-        lock(&self.0).by_prefix.iter().map(|entry| entry_bytes + bytes(entry)).sum()
+        self.0.lock().by_prefix.iter().map(|entry| entry_bytes + bytes(entry)).sum()
     }
 
     /// Returns the unflushed rows of a table, or `None` if they are unknown.
     pub(crate) fn of_table(&self, table_prefix: &[u8]) -> Option<UnflushedRows> {
-        let Tables { by_prefix, awaits_flush, .. } = &mut *lock(&self.0);
+        let Tables { by_prefix, awaits_flush, .. } = &mut *self.0.lock();
         let Some(table) = by_prefix.get_mut(table_prefix) else {
             return (by_prefix.len() < TABLES_MAX).then(|| UnflushedRows { buckets: Vec::new(), copies: None });
         };

@@ -18,8 +18,9 @@
 //! size.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use quorate_pki::Role;
 
 /// A shared map from each client's identity (by default, its certificate role and name) to its resource usage.
@@ -44,7 +45,7 @@ impl<A: Default, N: Ord + Clone> ClientUsage<A, N> {
     #[must_use]
     pub fn get_or_create(&self, name: &N) -> Arc<A> {
         // Every update is a single insertion or removal, so the map is consistent even if the lock is poisoned.
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         if let Some(existing) = entries.get(name).and_then(Weak::upgrade) {
             return existing;
         }
@@ -112,7 +113,7 @@ mod tests {
         for number in 0..100 {
             drop(entries.get_or_create(&name(&number.to_string())));
         }
-        assert_eq!(entries.0.lock().unwrap().len(), 1);
+        assert_eq!(entries.0.lock().len(), 1);
         assert_eq!(entries.get_or_create(&name("app")).load(Ordering::Relaxed), 0);
     }
 }

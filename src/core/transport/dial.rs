@@ -8,11 +8,11 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use quorate_protocol::types::HostPort;
 use quorate_protocol::types::limits::NODES_MAX;
 use tokio::sync::watch;
@@ -46,7 +46,7 @@ pub async fn resolve(address: &HostPort, timeout: Duration) -> Result<Vec<Socket
 }
 
 fn start_lookup(host: String) -> Result<Lookup, String> {
-    let lock = || LOOKUPS.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock = || LOOKUPS.lock();
     let mut lookups = lock();
     if let Some(lookup) = lookups.get(&host) {
         return Ok(lookup.clone());

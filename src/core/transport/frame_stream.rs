@@ -27,10 +27,11 @@ mod queued_frame;
 mod unacked;
 mod window;
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::latency::{BACKLOG_AFTER, PROGRESS_INTERVAL, SHORT_FRAME_BYTES};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
@@ -331,7 +332,7 @@ enum QueuePhase {
 impl SendQueue {
     fn lock(&self) -> MutexGuard<'_, Backlog> {
         // No code panics while holding the lock, and the byte count would be consistent even then.
-        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+        self.backlog.lock()
     }
 
     /// Returns the limit on the unwritten bytes. Only a client's normal stream has a quota.

@@ -27,12 +27,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{FusedFuture as _, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_pki::CredentialsWatch;
 use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::types::{HostPort, NodeId};
@@ -157,7 +158,7 @@ struct LinkState {
 impl LinkShared {
     fn lock(&self) -> MutexGuard<'_, LinkState> {
         // Every update is a single assignment, so the state is consistent even if the lock is poisoned.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

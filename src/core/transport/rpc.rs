@@ -10,10 +10,11 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::wire::{Failure, Frame, Kind, WireError, decode_control};
 use slab::Slab;
 
@@ -95,7 +96,7 @@ pub struct PendingCall {
 impl PendingCalls {
     fn lock(&self) -> MutexGuard<'_, CallTable> {
         // The table is consistent after every statement, so a poisoned lock is harmless.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Registers a new call. Fails if 16,384 calls are already in flight.

@@ -1,9 +1,10 @@
 //! Counters for metrics: sessions, protocol violations and QUIC traffic.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use quinn::ConnectionStats;
 use quorate_protocol::types::NodeId;
 
@@ -97,7 +98,7 @@ impl TransportStats {
     }
 
     fn traffic(&self) -> MutexGuard<'_, TrafficStats> {
-        self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
+        self.traffic.lock()
     }
 }
 

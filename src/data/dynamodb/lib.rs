@@ -49,8 +49,6 @@ mod tests;
 mod transactions;
 pub mod value;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use error::{Error, ErrorKind, bounded_message};
 pub use injected_bug::InjectedBug;
 pub use items::REQUEST_TIMEOUT;
@@ -60,8 +58,3 @@ pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, Sto
 pub use stats::{Counter, Stats};
 pub use store::Store;
 pub use transactions::{CancellationReason, CommittedTransactions};
-
-/// Locks a mutex, even if a thread has panicked while it held the lock.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

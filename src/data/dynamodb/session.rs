@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use quorate_protocol::access::{AccessLevel, Overhead};
 
 use crate::indexes::Removals;
@@ -12,7 +13,7 @@ use crate::receipts::{ArchiveCache, Invocation};
 use crate::streams::{Batchers, StreamLimits, StreamSizes};
 use crate::tables::{LeaseCache, TableName};
 use crate::transactions::Transactions;
-use crate::{Error, ErrorKind, InjectedBug, Stats, lock};
+use crate::{Error, ErrorKind, InjectedBug, Stats};
 
 /// The authenticated sender of a request.
 pub trait Requester: Send + Sync {
@@ -108,14 +109,14 @@ impl<K> Default for TaskSet<K> {
 impl<K: Ord + Clone> TaskSet<K> {
     /// Returns a slot, unless `key` already has one or there are `limit` tasks.
     pub(crate) fn reserve(&self, key: K, limit: usize) -> Option<TaskSlot<K>> {
-        let mut keys = lock(&self.0);
+        let mut keys = self.0.lock();
         (keys.len() < limit && keys.insert(key.clone())).then(|| TaskSlot { set: Self(self.0.clone()), key })
     }
 }
 
 impl<K: Ord> Drop for TaskSlot<K> {
     fn drop(&mut self) {
-        lock(&self.set.0).remove(&self.key);
+        self.set.0.lock().remove(&self.key);
     }
 }
 

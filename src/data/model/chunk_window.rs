@@ -15,10 +15,11 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::types::Instant;
 
 use crate::registers::RegisterStore;
@@ -107,7 +108,7 @@ pub(crate) struct WindowPermit {
 
 impl ChunkWindow {
     fn lock(&self) -> MutexGuard<'_, WindowState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Waits until a chunk of `bytes` fits into the window, and it is the turn of the client of `items`.

@@ -10,9 +10,10 @@
 //! node that is cut off from a majority are retryable too.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use quorate_frontend::RateLimitedLog;
 use quorate_pki::Role;
 use quorate_pki::secrets::hash_token;
@@ -49,7 +50,7 @@ pub(crate) struct AccessControl {
 impl AccessControl {
     /// Returns the policy in effect.
     pub(crate) fn policy(&self) -> Arc<AccessPolicy> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).0.clone()
+        self.current.read().0.clone()
     }
 
     /// Merges `policy` into the policy in effect on all threads. This node or another member must have persisted it.
@@ -61,7 +62,7 @@ impl AccessControl {
             return;
         }
         let index = Arc::new(GrantIndex::new(&merged));
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = (Arc::new(merged), index);
+        *self.current.write() = (Arc::new(merged), index);
         self.version.store(NEXT_VERSION.fetch_add(1, Ordering::Relaxed), Ordering::Release);
     }
 
@@ -104,7 +105,7 @@ impl AccessControl {
             Role::Client(principal) => CACHED_INDEX.with_borrow_mut(|(cached_version, index)| {
                 let version = self.version.load(Ordering::Acquire);
                 if *cached_version != version {
-                    *index = self.current.read().unwrap_or_else(PoisonError::into_inner).1.clone();
+                    *index = self.current.read().1.clone();
                     *cached_version = version;
                 }
                 index.allowed(principal, resource, level)

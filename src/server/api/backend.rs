@@ -1,11 +1,12 @@
 //! The node's implementation of [`Backend`], and the item store of its own background tasks.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::MutexGuard;
 use quorate_frontend::request_record::RequestRecord;
 use quorate_frontend::{
     Backend, HttpCounters, NodeItemStore, NodeMemory, PendingReply, RetryPolicy, ShardClient, ShardRequest,
@@ -133,11 +134,11 @@ impl Backend for NodeShared {
     }
 
     fn bucket_usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
-        self.bucket_usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.bucket_usage.lock()
     }
 
     fn record_job_ages(&self, ages: BTreeMap<&'static str, Duration>) {
-        self.job_ages.lock().unwrap_or_else(PoisonError::into_inner).extend(ages);
+        self.job_ages.lock().extend(ages);
     }
 
     fn audit(&self, time: WallTime, event: AuditEvent) {

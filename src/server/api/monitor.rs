@@ -6,12 +6,13 @@
 //! waiting after `quorate cluster create` reported that it had joined.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use quorate_dynamodb::{Call, DecodedRequest, Session};
 use quorate_dynamodb_http::DynamoDbShared;
 use quorate_frontend::NodeItemStore;
@@ -85,7 +86,7 @@ impl<T> Default for TtlCache<T> {
 impl<T: Clone> TtlCache<T> {
     fn get_or_refresh(&self, now: Instant, validator: CacheValidator, make: impl FnOnce() -> T) -> T {
         // Concurrent requests wait for one refresh instead of repeating it.
-        let mut entry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entry = self.0.lock();
         if let Some((cached_at, cached_validator, value)) = &*entry
             && now < *cached_at + CACHE_TTL
             && cached_validator.1 == validator.1
@@ -168,7 +169,7 @@ impl NodeMonitor {
                 .collect(),
             access_denials: self.shared.access.denials(),
             quotas: self.quotas(),
-            job_ages: self.shared.job_ages.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            job_ages: self.shared.job_ages.lock().clone(),
             audit: self.shared.audit.stats(),
             dropped_log_lines: crate::log_queue::dropped_lines(),
             panics: crate::panic_hook::panics(),
@@ -177,7 +178,7 @@ impl NodeMonitor {
 
     /// Returns the URL of a member. It is asked once per process, because the URL changes only with a restart.
     async fn member_url(&self, node: NodeId) -> Option<String> {
-        let urls = || self.urls.lock().unwrap_or_else(PoisonError::into_inner);
+        let urls = || self.urls.lock();
         let process = match node == self.shared.node {
             true => Some(self.shared.hello().process_id()),
             false => self.shared.links().get(&node).and_then(Link::peer).map(|peer| peer.hello().process_id()),

@@ -14,9 +14,10 @@
 //! The queue is in memory. A crash loses its entries from the table, and loses an action in progress altogether.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::json::format_time;
 use quorate_protocol::types::WallTime;
 use quorate_report::escape::escape_output;
@@ -142,7 +143,7 @@ impl AuditLog {
 
     fn lock(&self) -> MutexGuard<'_, AuditState> {
         // No code panics while holding this lock.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

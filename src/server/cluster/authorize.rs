@@ -20,10 +20,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_frontend::spawn;
 use quorate_pki::{Identity, PeerError, Role};
 use quorate_protocol::ring::{MemberRegistry, RemovedBy};
@@ -308,7 +309,7 @@ impl RosterAuthorizer {
 
     fn lock(&self) -> MutexGuard<'_, AuthorizerState> {
         // Each update is a single assignment or insertion, so the state is consistent even after a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

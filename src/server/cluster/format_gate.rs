@@ -5,8 +5,7 @@
 //!
 //! An older client stays connected, but cannot request item records, which it would take for corrupt ones.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::Mutex;
 use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatMismatch, SessionFormats};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, PinAction, SnapshotRequest, decode_control};
 use quorate_transport::{CloseCode, ConnectionPurpose, Peer, WeakPeer};
@@ -23,7 +22,7 @@ struct GateState {
 
 impl FormatGate {
     pub(crate) fn prepared_level(&self) -> FormatLevel {
-        self.lock().formats.prepared()
+        self.0.lock().formats.prepared()
     }
 
     /// Admits a session that has completed its handshake, or closes it with the reason. Clients are always admitted.
@@ -36,7 +35,7 @@ impl FormatGate {
             prepared: FormatLevel::of_protocol(peer.hello().version_min),
             is_data: purpose != ConnectionPurpose::Control,
         };
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.formats.check_new_session(session).inspect_err(|mismatch| close(peer, *mismatch))?;
         // Closed sessions go only when the list is full, so that thousands of handshakes do not each scan it.
         if state.sessions.len() == state.sessions.capacity() {
@@ -76,7 +75,7 @@ impl FormatGate {
 
     /// Adopts levels that have been persisted, and closes the sessions that they rule out.
     pub(crate) fn set_formats(&self, formats: ClusterFormats) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let before = std::mem::replace(&mut state.formats, formats);
         for (peer, session) in &state.sessions {
             if let Err(mismatch) = formats.check_open_session(before, *session)
@@ -85,10 +84,6 @@ impl FormatGate {
                 close(&peer, mismatch);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, GateState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_frontend::{Backend as _, ClientIdentity, ShardRequest};
 use quorate_http::MemberQuery;
 use quorate_pki::Role;
@@ -39,13 +39,13 @@ pub(crate) struct MemberQueries {
 impl MemberQueries {
     /// Passes a frame from `node` to the query that it answers, if any.
     pub(crate) fn handle_reply(&self, node: NodeId, frame: Frame) {
-        if let Some(reply_tx) = self.lock().remove(&(node, frame.header.correlation)) {
+        if let Some(reply_tx) = self.pending.lock().remove(&(node, frame.header.correlation)) {
             drop(reply_tx.send(frame));
         }
     }
 
     fn register(&self, node: NodeId, kind: Kind) -> Result<(u64, oneshot::Receiver<Frame>), String> {
-        let mut pending = self.lock();
+        let mut pending = self.pending.lock();
         pending.retain(|_, reply_tx| !reply_tx.is_closed());
         if kind == Kind::Inspect && pending.range((node, 0)..=(node, u64::MAX)).count() >= PENDING_MAX {
             return Err(format!("{PENDING_MAX} earlier queries are unanswered; retry later"));
@@ -54,10 +54,6 @@ impl MemberQueries {
         let (reply_tx, reply_rx) = oneshot::channel();
         pending.insert((node, correlation), reply_tx);
         Ok((correlation, reply_rx))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<QueryId, oneshot::Sender<Frame>>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

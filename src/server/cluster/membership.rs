@@ -1,10 +1,11 @@
 //! The membership state machine behind a lock. The `gossip` module executes its outputs.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::membership::{
     GossipCounters, GossipOutput, MemberIds, MemberState, Membership, MembershipConfig,
 };
@@ -80,7 +81,7 @@ impl Gossip {
 
     /// Records when a member stopped being alive.
     pub(crate) fn record_state_change(&self, node: NodeId, state: MemberState) {
-        let mut down_since = self.0.down_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut down_since = self.0.down_since.lock();
         if state == MemberState::Alive {
             down_since.remove(&node);
         } else {
@@ -91,7 +92,7 @@ impl Gossip {
     /// Returns the members that are suspect or unreachable, each with the time since it was alive.
     pub(crate) fn down_for(&self) -> Vec<(NodeId, Duration)> {
         let now = self.0.clock.instant();
-        let mut down_since = self.0.down_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut down_since = self.0.down_since.lock();
         // The removal of a member is not a change of its state.
         down_since.retain(|node, _| self.member_state(*node).is_some());
         down_since.iter().map(|(node, since)| (*node, now.since(*since))).collect()
@@ -145,7 +146,7 @@ impl Gossip {
     fn lock(&self) -> MutexGuard<'_, Membership> {
         // The state machine is consistent between inputs, and its tests check for panics. If one happens anyway,
         // continuing is better than running without a failure detector.
-        self.0.membership.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.membership.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! The wall-clock readings that members reported. The `clock_skew` module polls them.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_protocol::membership::{ClockBounds, ClockReading, ClockSkew};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{NodeId, WallTime};
@@ -62,33 +63,29 @@ impl PeerClocks {
 
     /// Returns whether the clock of a member is due to be read again.
     pub(crate) fn needs_reading(&self, node: NodeId, now: Now) -> bool {
-        self.lock().skew.needs_sample(node, now.instant, now.wall_time)
+        self.0.lock().skew.needs_sample(node, now.instant, now.wall_time)
     }
 
     /// Makes the clock of a member due to be read again. Returns `false` if that was done before.
     pub(crate) fn expire(&self, node: NodeId) -> bool {
-        self.lock().skew.expire(node)
+        self.0.lock().skew.expire(node)
     }
 
     /// Records a member's reply to a ping, and returns all samples.
     pub(crate) fn record(&self, node: NodeId, reading: ClockReading) -> Arc<ClockSkew> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.skew.record_sample(node, reading);
         state.publish()
     }
 
     /// Drops the clock readings of former members. If there were any, returns the remaining samples.
     pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) -> Option<Arc<ClockSkew>> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.skew.retain(is_member).then(|| state.publish())
     }
 
     fn bounds(&self) -> ClockBounds {
-        self.lock().bounds
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PeerClockState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().bounds
     }
 }
 

@@ -16,8 +16,8 @@
 //! the whole cluster.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use quorate_pki::{Identity, Issuance, Role};
 use quorate_protocol::access::IssueTime;
 use quorate_protocol::ring::ClusterMetadata;
@@ -70,22 +70,22 @@ pub(crate) struct Quarantine(Mutex<Sources>);
 
 impl Quarantine {
     pub(crate) fn sources(&self) -> Sources {
-        self.lock().clone()
+        self.0.lock().clone()
     }
 
     /// Adopts sources that have been persisted.
     pub(crate) fn set_sources(&self, sources: Sources) {
-        *self.lock() = sources;
+        *self.0.lock() = sources;
     }
 
     pub(crate) fn is_active(&self) -> bool {
-        !self.lock().is_empty()
+        !self.0.lock().is_empty()
     }
 
     /// Checks that this node may exchange state with a peer. `node` is `None` for a client or an administrator.
     pub(crate) fn check(&self, node: Option<NodeId>) -> Result<(), String> {
         let Some(node) = node else { return Ok(()) };
-        let sources = self.lock();
+        let sources = self.0.lock();
         if sources.is_empty() || sources.contains_key(&node) {
             return Ok(());
         }
@@ -94,11 +94,7 @@ impl Quarantine {
 
     /// Returns whether a node with the sources `theirs` would learn from this one through no further source.
     pub(crate) fn is_covered_by(&self, theirs: &Sources) -> bool {
-        self.lock().iter().all(|(node, issued)| theirs.get(node).is_some_and(|known| known <= issued))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Sources> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().iter().all(|(node, issued)| theirs.get(node).is_some_and(|known| known <= issued))
     }
 }
 

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{REJECTION_EXPIRY, RejectedPeer, RejectionReason};
 use quorate_report::findings::CONNECT_GRACE;
@@ -100,7 +100,7 @@ impl RejectedPeers {
 
     /// Locks the table, and removes what has expired.
     fn unexpired(&self, now: Instant) -> MutexGuard<'_, Table> {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         table.unlisted.take_if(|(_, at)| now >= *at + REJECTION_EXPIRY);
         table.entries.retain(|_, entry| {
             entry.addresses.retain(|(_, at)| now < *at + REJECTION_EXPIRY);

@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 
 const PROBE_FILE: &str = "disk-probe";
@@ -37,9 +38,9 @@ impl DiskProbe {
         thread::Builder::new().name("disk-probe".to_owned()).spawn(move || {
             let mut file = None;
             for (number, state) in (0..=u64::MAX).map_while(|number| Some((number, handle.upgrade()?))) {
-                state.lock().unwrap_or_else(PoisonError::into_inner).running = Some(number);
+                state.lock().running = Some(number);
                 let error = test(&path, &mut file).err().filter(is_disk_error).map(|error| error.to_string());
-                *state.lock().unwrap_or_else(PoisonError::into_inner) = ProbeState { running: None, error };
+                *state.lock() = ProbeState { running: None, error };
                 thread::sleep(INTERVAL);
             }
         })?;
@@ -47,7 +48,7 @@ impl DiskProbe {
     }
 
     pub(super) fn state(&self) -> ProbeState {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

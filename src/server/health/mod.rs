@@ -21,9 +21,10 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_frontend::PollCounter;
 use quorate_protocol::wire::{NodeComponent, NodeFault};
 use quorate_storage::chunk_dir_path;
@@ -112,11 +113,11 @@ impl SharedHealth {
     }
 
     pub(crate) fn state(&self) -> HealthState {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.state.lock().clone()
     }
 
     fn publish(&self, state: &HealthState) {
-        let before = std::mem::replace(&mut *self.state.lock().unwrap_or_else(PoisonError::into_inner), state.clone());
+        let before = std::mem::replace(&mut *self.state.lock(), state.clone());
         for fault in state.faults.iter().filter(|fault| !before.has_fault(fault.component)) {
             tracing::error!(component = fault.component.as_str(), "the health check failed: {fault}");
         }

@@ -4,9 +4,10 @@
 //! second gives the count and the latest reason. Authenticated peers get a separate line, so that a flood cannot hide
 //! why a member was rejected.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_transport::SessionError;
 use tokio::sync::Notify;
 
@@ -39,7 +40,7 @@ impl RejectionLog {
     /// Records a rejected or aborted connection for the next log line.
     pub(crate) fn record(&self, peer: String, error: &SessionError) {
         let kind = if error.may_be_unauthenticated() { &self.0.unauthenticated } else { &self.0.authenticated };
-        let mut pending = kind.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = kind.lock();
         pending.count += 1;
         pending.newest = Some((peer, error.to_string()));
         drop(pending);
@@ -64,7 +65,7 @@ impl RejectionLog {
     /// Returns the latest peer, the latest error and the count for each category of rejections, and resets them.
     fn take(&self) -> Vec<(String, String, u64)> {
         let take = |kind: &Mutex<PendingRejections>| {
-            let pending = std::mem::take(&mut *kind.lock().unwrap_or_else(PoisonError::into_inner));
+            let pending = std::mem::take(&mut *kind.lock());
             pending.newest.map(|(peer, error)| (peer, error, pending.count))
         };
         [&self.0.authenticated, &self.0.unauthenticated].into_iter().filter_map(take).collect()

@@ -1,8 +1,8 @@
 //! A token bucket for rate limits.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The sustained rate and burst size of a token bucket.
@@ -25,7 +25,7 @@ impl TokenBucket {
     /// Takes one token. Returns `false` if the bucket is empty.
     pub(crate) fn try_acquire(&self, now: Instant, rate: Rate) -> bool {
         let interval = Duration::from_secs(1) / rate.per_second;
-        let mut full_at = self.full_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut full_at = self.full_at.lock();
         let after = full_at.map_or(now, |full_at| full_at.max(now)) + interval;
         let has_token = after - now <= interval * rate.burst;
         if has_token {
@@ -36,7 +36,7 @@ impl TokenBucket {
 
     /// Returns whether the bucket is full, in which case it can be discarded without losing state.
     pub(crate) fn is_full(&self, now: Instant) -> bool {
-        self.full_at.lock().unwrap_or_else(PoisonError::into_inner).is_none_or(|full_at| full_at <= now)
+        self.full_at.lock().is_none_or(|full_at| full_at <= now)
     }
 }
 

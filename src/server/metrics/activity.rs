@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_dynamodb::Database;
 use quorate_protocol::wire::{
     ClientInterface, DynamoDbCounts, FailureCode, NodeActivity, RequestCounts, RequestSample, SAMPLE_INTERVAL,
@@ -52,14 +53,14 @@ impl ActivityLog {
 
     /// Counts a client's QUIC request that was rejected before it reached a shard.
     pub(crate) fn record_rejected(&self, code: FailureCode) {
-        lock(&self.rejected).record(ClientInterface::Quic, code.into());
+        self.rejected.lock().record(ClientInterface::Quic, code.into());
     }
 
     /// Adds the requests of the last `elapsed`. Intervals that the node missed get empty samples, so that the position
     /// of each sample still gives its age.
     fn push(&self, elapsed: Duration, counts: RequestCounts, dynamodb: DynamoDbCounts) {
         let intervals = (elapsed + SAMPLE_INTERVAL / 2).as_millis() / SAMPLE_INTERVAL.as_millis();
-        let mut samples = lock(&self.samples);
+        let mut samples = self.samples.lock();
         (1..intervals).take(SAMPLES_MAX).for_each(|_| samples.push_front(RequestSample::default()));
         let duration_ms = u32::try_from(elapsed.as_millis()).unwrap_or(u32::MAX);
         samples.push_front(RequestSample { duration_ms, counts, dynamodb });
@@ -69,7 +70,7 @@ impl ActivityLog {
 
 /// Returns the node's reply to an `Activity` request.
 pub(crate) fn report(shared: &NodeShared) -> NodeActivity {
-    let samples = lock(&shared.activity.samples).iter().copied().collect();
+    let samples = shared.activity.samples.lock().iter().copied().collect();
     NodeActivity { samples, disk_used: shared.disk_space.last().used, file_system: shared.activity.file_system.clone() }
 }
 
@@ -82,7 +83,7 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let now = shared.clock.instant();
         let mut total = shared.http.client_requests();
-        total.merge(&lock(&shared.activity.rejected));
+        total.merge(&shared.activity.rejected.lock());
         shared.cached_reports().for_each(|(_, report)| total.merge(&report.client_requests));
         let dynamodb = shared.activity.dynamodb_counts();
         let added = dynamodb.combine(sampled_dynamodb, u64::saturating_sub);
@@ -99,10 +100,6 @@ pub(crate) fn file_system_id(path: &Path) -> Option<String> {
     Some(format!("{}/{}", boot_id.trim(), path.metadata().ok()?.dev()))
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -110,7 +107,7 @@ mod tests {
     #[test]
     fn pause_leaves_a_gap_and_old_samples_are_dropped() {
         let log = ActivityLog::new(Path::new("."));
-        let durations = || lock(&log.samples).iter().map(|sample| sample.duration_ms).collect::<Vec<_>>();
+        let durations = || log.samples.lock().iter().map(|sample| sample.duration_ms).collect::<Vec<_>>();
         for millis in [5_001, 6_000, 14_900] {
             log.push(Duration::from_millis(millis), RequestCounts::default(), DynamoDbCounts::default());
         }

@@ -4,7 +4,7 @@
 //! of the last two intervals, which keeps a single stall or burst from being reported.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::types::NodeId;
@@ -57,8 +57,7 @@ pub(crate) async fn run(shared: Arc<NodeShared>, transport: Arc<TransportStats>)
         };
         let packet_loss = latest.packet_loss.iter().filter_map(lasting).collect();
         let fsync_time = latest.fsync_time.min(previous.fsync_time);
-        *shared.performance.lock().unwrap_or_else(PoisonError::into_inner) =
-            NodePerformance { fsync_time, packet_loss };
+        *shared.performance.lock() = NodePerformance { fsync_time, packet_loss };
         totals = now;
         previous = latest;
     }

@@ -3,9 +3,9 @@
 //! The HTTP thread samples them every two seconds instead of on each scrape, because `/proc/self/fd` has an entry for
 //! every connection. Without `/proc`, all values are zero.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use procfs::process::{LimitValue, Process};
 use procfs::{ProcResult, WithCurrentSystemInfo as _, boot_time_secs, ticks_per_second};
 
@@ -20,7 +20,7 @@ pub(crate) struct ProcessSampler(Mutex<ProcessStats>);
 
 impl ProcessSampler {
     pub(crate) fn stats(&self) -> ProcessStats {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     /// Samples the process statistics periodically. Never returns.
@@ -30,7 +30,7 @@ impl ProcessSampler {
             ticker.tick().await;
             // Sampling needs a file descriptor. Without one, zeros would look like a restart.
             let Ok(stats) = sample() else { continue };
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = stats;
+            *self.0.lock() = stats;
         }
     }
 }

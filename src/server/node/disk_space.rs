@@ -7,9 +7,9 @@
 //! The chunk directory has a level of its own, which restricts only chunks. It also depends on the free inodes.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_config::{ByteSize, ServerConfig};
 use quorate_protocol::wire::InodeUsage;
 use quorate_shard::{DiskLevel, DiskSpace};
@@ -62,7 +62,7 @@ impl DiskSpaceMonitor {
 
     /// Returns the latest measurement.
     pub(crate) fn last(&self) -> DiskMeasurement {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last.lock()
     }
 
     /// Measures free disk space, keeping the previous result on error. May block on the disk.
@@ -86,7 +86,7 @@ impl DiskSpaceMonitor {
             free: stat.f_favail,
             reserve: default_reserve(stat.f_files, INODE_RESERVE_MIN),
         });
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let by_inodes = inodes.map(|InodeUsage { free, reserve, .. }| last.level.next(DiskSpace { free, reserve }));
         let level = last.level.next(space).max(by_inodes.unwrap_or_default());
         let from = last.level.as_str();

@@ -15,11 +15,12 @@ mod rate_meter;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, join3};
+use parking_lot::RwLock;
 use quorate_dynamodb::streams::STREAM_BYTES_MIN;
 use quorate_dynamodb::tables::TableName;
 use quorate_frontend::StorageMeter;
@@ -216,7 +217,7 @@ impl QuotaControl {
                 }
             }
         }
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        *self.current.write() = Arc::new(new);
         let version = quotas.limits().next().map_or(0, |_| NEXT_VERSION.fetch_add(1, Ordering::Relaxed));
         self.version.store(version, Ordering::Release);
     }
@@ -291,7 +292,7 @@ impl QuotaControl {
     }
 
     fn meters(&self) -> Arc<Meters> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 }
 

@@ -5,10 +5,11 @@
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_frontend::RateLimitedLog;
 use quorate_frontend::request_record::RequestRecord;
 use quorate_protocol::types::WallTime;
@@ -130,7 +131,7 @@ fn append(path: &Path, lines: &[u8], is_torn: &mut bool) -> io::Result<()> {
 }
 
 fn lock(buffer: &Mutex<Buffer>) -> MutexGuard<'_, Buffer> {
-    buffer.lock().unwrap_or_else(PoisonError::into_inner)
+    buffer.lock()
 }
 
 #[cfg(test)]

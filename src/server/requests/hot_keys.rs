@@ -8,9 +8,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_protocol::ring::{KeyHash, Layout, partition_of};
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::wire::{HotKeys, KeyLoad, Load, PartitionLoad};
@@ -70,7 +70,7 @@ impl KeySampler {
         let load = Load { requests: scale, bytes: scale * bytes as f64 };
         let (Target::Item(address) | Target::Range(address)) = target;
         let item = entry_of(address, layout);
-        let mut samples = self.lock();
+        let mut samples = self.samples.lock();
         let second = samples.second(now);
         *second.partitions.entry(item.partition).or_default() += load;
         if matches!(target, Target::Range(_)) || !address.sort().is_empty() || address.table().stripes().is_some() {
@@ -83,14 +83,14 @@ impl KeySampler {
 
     /// Records that a write has found `ahead` others in the queue of its item.
     pub(crate) fn record_queue(&self, address: &Address, ahead: usize, layout: &Layout, now: Instant) {
-        let mut samples = self.lock();
+        let mut samples = self.samples.lock();
         let entry = samples.second(now).count(entry_of(address, layout));
         entry.queue = entry.queue.max(u32::try_from(ahead).unwrap_or(u32::MAX));
     }
 
     /// Returns the rates on this node, in no order, and keeps it sampling.
     pub(crate) fn report(&self, now: Instant) -> HotKeys {
-        let mut samples = self.lock();
+        let mut samples = self.samples.lock();
         if !self.is_sampling(now) {
             *samples = Samples { since: now, seconds: VecDeque::new() };
         }
@@ -111,10 +111,6 @@ impl KeySampler {
         }
         add_up(&mut report);
         report
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Samples> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

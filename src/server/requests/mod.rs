@@ -19,10 +19,10 @@ mod table_counts;
 mod trace;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_config::ServerConfig;
 use quorate_frontend::request_record::{Outcome, RequestRecord, ResourceAccess, plain_name};
 use quorate_protocol::wire::{ClientInterface, RequestTrace, TraceQuery};
@@ -114,7 +114,7 @@ impl RequestLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

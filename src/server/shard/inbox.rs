@@ -1,10 +1,11 @@
 //! A shard's inbox: the queue of inputs from other tasks and threads, which the shard drains in bulk.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_frontend::ShardReply;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::LinkEvent;
@@ -186,13 +187,11 @@ impl Inbox {
     /// shard has too many to handle, because a small request can read megabytes.
     pub(crate) fn push_completion(&self, completion: ReadCompletion) {
         let bytes = completion_bytes(&completion);
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if bytes > 0 && queue.read_bytes > self.bytes_max {
             let paused = queue.reads_paused_at.get_or_insert_with(std::time::Instant::now).elapsed();
             let timeout = READ_PAUSE_MAX.saturating_sub(paused);
-            let resumed =
-                self.reads_resumed.wait_timeout_while(queue, timeout, |queue| queue.reads_paused_at.is_some());
-            queue = resumed.unwrap_or_else(PoisonError::into_inner).0;
+            self.reads_resumed.wait_while_for(&mut queue, |queue| queue.reads_paused_at.is_some(), timeout);
         }
         queue.read_bytes += bytes;
         queue.inputs.push(ShardInput::Completed(completion));
@@ -201,7 +200,7 @@ impl Inbox {
 
     /// Like [`Self::push_completion`], but drops the result and returns `false` instead of blocking.
     pub(crate) fn try_push_completion(&self, completion: ReadCompletion) -> bool {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if queue.read_bytes > self.bytes_max {
             return false;
         }
@@ -220,7 +219,7 @@ impl Inbox {
 
     fn enqueue(&self, input: ShardInput) -> MutexGuard<'_, InputQueue> {
         let bytes = input_bytes(&input);
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         queue.inputs.push(input);
         queue.bytes += bytes;
         if bytes > 0 && queue.bytes > self.bytes_max {
@@ -238,7 +237,7 @@ impl Inbox {
 
     /// Moves all queued inputs, in order, to `into`, which must be empty. Resumes any paused stream readers.
     pub(crate) fn drain_into(&self, into: &mut Vec<ShardInput>) {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         std::mem::swap(&mut queue.inputs, into);
         queue.notified = false;
         queue.read_bytes = 0;
@@ -250,11 +249,6 @@ impl Inbox {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, InputQueue> {
-        // Only growing the vector can panic under this lock, and that leaves the queue consistent.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) async fn notified(&self) {
         self.notify.notified().await;
     }
@@ -262,7 +256,7 @@ impl Inbox {
 
 impl Wake for Inbox {
     fn wake(self: Arc<Self>) {
-        self.notify_once(self.lock());
+        self.notify_once(self.queue.lock());
     }
 }
 

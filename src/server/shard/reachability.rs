@@ -4,8 +4,9 @@
 //! fail until the shards have connected too, so readiness must wait for the shard links.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_transport::Link;
 
@@ -48,12 +49,12 @@ impl Reachability {
 
     /// Records the links of a local shard to the shards of a member.
     pub(crate) fn set_links(&self, member: NodeId, shard: usize, links: Vec<Link>) {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner).insert((member, shard), links);
+        self.links.lock().insert((member, shard), links);
     }
 
     /// Returns the first link to a shard of `member` that has failed.
     pub(crate) fn failure(&self, member: NodeId) -> Option<LinkFailure> {
-        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = self.links.lock();
         links.range((member, 0)..=(member, usize::MAX)).find_map(|((_, shard), links)| {
             let shard = u16::try_from(*shard).ok()?;
             let mut down = links.iter().filter(|link| !link.is_up()).map(Link::status);
@@ -63,18 +64,18 @@ impl Reachability {
 
     /// Counts an incoming session of `member` until the returned token is dropped.
     pub(crate) fn track_inbound(&self, member: NodeId) -> Arc<()> {
-        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).entry(member).or_default().clone()
+        self.inbound.lock().entry(member).or_default().clone()
     }
 
     /// Returns the number of open sessions from `member` to any port of this node.
     pub(crate) fn inbound_sessions(&self, member: NodeId) -> usize {
-        let inbound = self.inbound.lock().unwrap_or_else(PoisonError::into_inner);
+        let inbound = self.inbound.lock();
         inbound.get(&member).map_or(0, |token| Arc::strong_count(token) - 1)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<(NodeId, usize)>> {
         // Each update is a single insertion or removal, so the set is consistent even after a panic.
-        self.outbound.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outbound.lock()
     }
 }
 

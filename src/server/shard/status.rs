@@ -3,10 +3,11 @@
 //! The control thread requests a report when it needs current data. Metrics scrapes read the cache, because they must
 //! not wait for a shard that may be blocked on its disk.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Instant, PartitionId};
@@ -115,20 +116,20 @@ pub(crate) struct StatusCache {
 impl StatusCache {
     /// Replaces the cached status report.
     pub(crate) fn publish(&self, report: ShardReport) {
-        *self.report.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(report));
+        *self.report.lock() = Some(Arc::new(report));
     }
 
     /// Returns the shard's latest status report, or `None` if it has not published one yet.
     pub(crate) fn latest(&self) -> Option<Arc<ShardReport>> {
-        self.report.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.report.lock().clone()
     }
 
     pub(crate) fn publish_purge_progress(&self, progress: ShardProgress) {
-        *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress);
+        *self.purge_progress.lock() = Some(progress);
     }
 
     /// Returns the shard's purge progress, or `None` before the first iteration of its event loop.
     pub(crate) fn purge_progress(&self) -> Option<ShardProgress> {
-        *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.purge_progress.lock()
     }
 }

@@ -1,9 +1,10 @@
 //! The part of the load that outlasts the rounds: clients, counts of requests, the bank and the watch.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use quorate_client::{Client, ClientItemStore, TableName, Versions, Watch, WatchError, WatchEvent};
 use serde_json::{Value as Json, json};
 use tokio::runtime::Runtime;
@@ -13,7 +14,7 @@ use super::bank::Bank;
 use super::round::WORKLOADS;
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::s3::S3Client;
-use crate::support::{HttpClient, ProxiedCluster, lock, runtime};
+use crate::support::{HttpClient, ProxiedCluster, runtime};
 use crate::wait_for_slowly;
 
 /// The ordered table that is written over HTTP, scanned and watched.
@@ -44,7 +45,7 @@ pub(super) struct SessionStats(Mutex<BTreeMap<SessionId, StepCounts>>);
 
 impl SessionStats {
     pub(super) fn record(&self, session: SessionId, result: Result<(), String>) {
-        let mut sessions = lock(&self.0);
+        let mut sessions = self.0.lock();
         let counts = sessions.get_mut(&session).expect("all sessions are registered");
         match result {
             Ok(()) => counts.successes += 1,
@@ -112,9 +113,9 @@ impl Load {
 
     /// Waits for progress in these sessions of every workload. A session whose checker has panicked makes none.
     pub(super) fn wait_for_progress(&self, phase: &str, sessions: &[usize]) {
-        let before = lock(&self.stats.0).clone();
+        let before = self.stats.0.lock().clone();
         wait_for_slowly(&format!("progress {phase}"), || {
-            let mut stalled = lock(&self.stats.0).clone();
+            let mut stalled = self.stats.0.lock().clone();
             stalled.retain(|id, now| sessions.contains(&id.1) && now.successes < before[id].successes + PROGRESS_STEPS);
             if stalled.is_empty() { Ok(()) } else { Err(format!("these have stalled: {stalled:#?}")) }
         });
@@ -138,14 +139,14 @@ impl Load {
     pub(super) fn wait_for_mirror(&self) {
         wait_for_slowly("the mirror equals the table", || {
             let table = self.scan(&self.client, "")?;
-            let mirror = lock(&self.mirror);
+            let mirror = self.mirror.lock();
             if *mirror == table { Ok(()) } else { Err(format!("\nmirror {:?}\n table {table:?}", *mirror)) }
         });
     }
 
     pub(super) fn print_counts(&self) {
         eprintln!("workload  session  successes  failures  last error");
-        for ((name, session), StepCounts { successes, failures, last_error }) in lock(&self.stats.0).iter() {
+        for ((name, session), StepCounts { successes, failures, last_error }) in self.stats.0.lock().iter() {
             eprintln!("{name:<9} {session:>7} {successes:>10} {failures:>9}  {:.100}", last_error.replace('\n', " "));
         }
     }
@@ -158,9 +159,9 @@ async fn update_mirror(mut watch: Watch<ClientItemStore>, mirror: Arc<Mutex<Page
                 let key = text(change.address.key());
                 let values = numbers(&Versions::from(change.item));
                 if values.is_empty() {
-                    lock(&mirror).remove(&key);
+                    mirror.lock().remove(&key);
                 } else {
-                    lock(&mirror).insert(key, values);
+                    mirror.lock().insert(key, values);
                 }
                 stats.record(WATCH, Ok(()));
             }

@@ -5,12 +5,13 @@
 //! limit the load, and synchronize nothing.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use quorate_client::{Address, Client, Outcome, Revision};
 use quorate_history::models::{Action, Call, ModelHistory};
 use quorate_history::register::{self, Change, Condition, RegisterHistory};
@@ -22,7 +23,7 @@ use crate::cas_chaos::{applied, random_below, settle, state_of};
 use crate::support::backup::{elements, random_bytes};
 use crate::support::s3::S3Client;
 use crate::support::strict_workload::SHARED_TABLE;
-use crate::support::{HttpResponse, StrictWorkload, address, item_path, lock};
+use crate::support::{HttpResponse, StrictWorkload, address, item_path};
 use crate::wait_for_slowly;
 
 /// A step of a session. It returns an error if a request fails, and panics if a checker fails.
@@ -91,10 +92,10 @@ impl Round {
     pub(super) fn check(&self, clients: &NodeClients) {
         let load = &self.load;
         self.strict.check_all_keys(&load.client, &load.runtime);
-        let registers = lock(&self.registers).len();
+        let registers = self.registers.lock().len();
         for index in 0..registers {
             wait_for_slowly("a register is readable", || self.read_register(index).map(drop));
-            let result = lock(&self.registers)[index].check();
+            let result = self.registers.lock()[index].check();
             result.unwrap_or_else(|error| panic!("{:?}: {error}", self.register_address(index)));
         }
         self.check_pages_and_objects(&load.client, &clients.s3);
@@ -105,11 +106,11 @@ impl Round {
     /// Reads and checks all pages and objects. The clients may belong to a cluster that was restored from a backup.
     pub(super) fn check_pages_and_objects(&self, client: &Client, s3: &S3Client) {
         wait_for_slowly("a scan succeeds", || self.scan_pages(client));
-        let keys: Vec<String> = lock(&self.objects).keys().cloned().collect();
+        let keys: Vec<String> = self.objects.lock().keys().cloned().collect();
         for key in &keys {
             wait_for_slowly("an object is readable", || self.read_object(s3, key));
         }
-        for (key, history) in lock(&self.objects).iter() {
+        for (key, history) in self.objects.lock().iter() {
             history.check_object().unwrap_or_else(|error| panic!("object {key}: {error}\n{history:?}"));
         }
     }
@@ -124,7 +125,7 @@ impl Round {
                 });
             }
         }
-        for key in lock(&self.objects).keys() {
+        for key in self.objects.lock().keys() {
             wait_for_slowly("an object is deleted", || check_success(&request_object(s3, "DELETE", key, &[])?));
         }
     }
@@ -148,7 +149,7 @@ impl Round {
         let began = self.load.tick();
         let read = self.load.runtime.block_on(self.load.client.get(self.register_address(index)).send());
         let (value, revision) = state_of(&read.map_err(|error| error.to_string())?);
-        lock(&self.registers)[index].read(began..=self.load.tick(), value, revision.as_u64());
+        self.registers.lock()[index].read(began..=self.load.tick(), value, revision.as_u64());
         Ok(revision)
     }
 
@@ -156,7 +157,7 @@ impl Round {
     fn use_register(&self, _: &NodeClients) -> Result<(), String> {
         let Load { client, runtime, .. } = &*self.load;
         let index = {
-            let mut registers = lock(&self.registers);
+            let mut registers = self.registers.lock();
             if registers.last().is_none_or(RegisterHistory::is_full) {
                 registers.push(RegisterHistory::default());
             }
@@ -172,12 +173,12 @@ impl Round {
             _ => (client.put(item.clone(), began.to_string()), Change::Put(began.cast_signed())),
         };
         let write = register::Write { condition: Condition::Revision(seen.as_u64()), change, expires: None };
-        let handle = lock(&self.registers)[index].begin_write(began, write);
+        let handle = self.registers.lock()[index].begin_write(began, write);
         let result = runtime.block_on(request.if_revision(seen).send()).map(|written| applied(&written));
         let error = result.as_ref().err().map_or_default(ToString::to_string);
         let outcome = runtime.block_on(settle(client, &item, result));
         let ended = self.load.tick();
-        let history = &mut lock(&self.registers)[index];
+        let history = &mut self.registers.lock()[index];
         let (decided, revision) = match outcome {
             Some((Outcome::Applied, revision)) => (register::Outcome::Applied, revision),
             Some((Outcome::ConditionFailed, revision)) => (register::Outcome::ConditionFailed, revision),
@@ -196,7 +197,7 @@ impl Round {
     }
 
     fn with_page<T>(&self, key: &str, action: impl FnOnce(&mut ItemHistory) -> T) -> T {
-        action(lock(&self.pages).entry(key.to_owned()).or_insert_with(|| ItemHistory::new(Policy::Siblings)))
+        action(self.pages.lock().entry(key.to_owned()).or_insert_with(|| ItemHistory::new(Policy::Siblings)))
     }
 
     fn check_page(&self, key: &str, began: u64, values: Vec<u64>) {
@@ -237,7 +238,7 @@ impl Round {
     fn scan_pages(&self, client: &Client) -> Result<(), String> {
         let began = self.load.tick();
         let mut found = self.load.scan(client, &self.prefix)?;
-        for key in lock(&self.pages).keys() {
+        for key in self.pages.lock().keys() {
             found.entry(key.clone()).or_default();
         }
         for (key, values) in found {
@@ -253,7 +254,7 @@ impl Round {
 
     fn record_object_call(&self, key: &str, action: Action, began: u64, ended: Option<u64>) {
         let call = Call { ended, ..Call::new(action, Quorum::Strict, began) };
-        lock(&self.objects).entry(key.to_owned()).or_default().calls.push(call);
+        self.objects.lock().entry(key.to_owned()).or_default().calls.push(call);
     }
 
     fn read_object(&self, s3: &S3Client, key: &str) -> Result<(), String> {

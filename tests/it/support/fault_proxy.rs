@@ -19,15 +19,14 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use socket2::SockRef;
 use xxhash_rust::xxh3::xxh3_64;
-
-use super::lock;
 
 /// The source or destination of a proxied packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -141,12 +140,12 @@ impl FaultProxy {
 
     /// Assigns clients that send their first packet after this call to `side`. Clients must connect one at a time.
     pub(crate) fn set_client_side(&self, side: u8) {
-        *lock(&self.state.next_client) = Some(ProxyPeer::Clients(side));
+        *self.state.next_client.lock() = Some(ProxyPeer::Clients(side));
     }
 
     /// Sets the fault of one direction of a link. The reverse direction is unaffected.
     pub(crate) fn set_fault(&self, from: ProxyPeer, to: ProxyPeer, fault: LinkFault) {
-        lock(&self.state.rules).insert((from, to), fault);
+        self.state.rules.lock().insert((from, to), fault);
     }
 
     /// Drops all packets between two groups, in both directions.
@@ -164,13 +163,13 @@ impl FaultProxy {
 
     /// Removes all faults.
     pub(crate) fn heal(&self) {
-        lock(&self.state.rules).clear();
+        self.state.rules.lock().clear();
     }
 
     /// Formats the number of forwarded and dropped packets per link, for failure messages.
     pub(crate) fn report(&self) -> String {
         let mut text = String::new();
-        for ((from, to), PacketStats { passed, lost }) in lock(&self.state.stats).iter() {
+        for ((from, to), PacketStats { passed, lost }) in self.state.stats.lock().iter() {
             writeln!(text, "{from:?} -> {to:?}: {passed} passed, {lost} lost")
                 .expect("writing to a String cannot fail");
         }
@@ -179,7 +178,7 @@ impl FaultProxy {
 
     /// Returns the number of packets dropped so far in one direction of a link.
     pub(crate) fn lost(&self, from: ProxyPeer, to: ProxyPeer) -> u64 {
-        lock(&self.state.stats).get(&(from, to)).map_or(0, |stats| stats.lost)
+        self.state.stats.lock().get(&(from, to)).map_or(0, |stats| stats.lost)
     }
 }
 
@@ -187,14 +186,14 @@ impl Drop for FaultProxy {
     fn drop(&mut self) {
         self.state.stopping.store(true, Ordering::SeqCst);
         // Notify under the lock so that the delay thread cannot miss the wakeup between checking the flag and waiting.
-        let guard = lock(&self.state.delayed);
+        let guard = self.state.delayed.lock();
         self.state.changed.notify_all();
         drop(guard);
         self.fronts.iter().copied().for_each(wake);
         for thread in std::mem::take(&mut self.threads) {
             thread.join().expect("a thread of the proxy does not panic");
         }
-        for Upstream { socket, thread } in std::mem::take(&mut *lock(&self.state.upstreams)).into_values() {
+        for Upstream { socket, thread } in std::mem::take(&mut *self.state.upstreams.lock()).into_values() {
             wake(socket.local_addr().expect("an open socket has an address"));
             thread.join().expect("a thread of the proxy does not panic");
         }
@@ -267,7 +266,7 @@ fn serve_upstream(
 }
 
 fn serve_delayed(state: &ProxyState) {
-    let mut delayed = lock(&state.delayed);
+    let mut delayed = state.delayed.lock();
     while !state.stopping.load(Ordering::SeqCst) {
         let now = Instant::now();
         let wait = match delayed.first_entry() {
@@ -278,7 +277,7 @@ fn serve_delayed(state: &ProxyState) {
             Some(first) => *first.key() - now,
             None => Duration::from_secs(60),
         };
-        delayed = state.changed.wait_timeout(delayed, wait).unwrap_or_else(PoisonError::into_inner).0;
+        state.changed.wait_for(&mut delayed, wait);
     }
 }
 
@@ -292,8 +291,8 @@ impl ProxyState {
         if let Some(node) = self.nodes.get(&from) {
             return ProxyPeer::Node(*node);
         }
-        let next = lock(&self.next_client).unwrap_or(ProxyPeer::Clients(0));
-        *lock(&self.clients).entry(from).or_insert(next)
+        let next = self.next_client.lock().unwrap_or(ProxyPeer::Clients(0));
+        *self.clients.lock().entry(from).or_insert(next)
     }
 
     fn open_upstream(
@@ -308,16 +307,16 @@ impl ProxyState {
         let (state, upstream, front) = (self.clone(), socket.clone(), front.clone());
         let link = (ProxyPeer::Node(node), peer);
         let thread = spawn("upstream", move || serve_upstream(&state, link, from, &upstream, &front));
-        let old = lock(&self.upstreams).insert((from, real), Upstream { socket: socket.clone(), thread });
+        let old = self.upstreams.lock().insert((from, real), Upstream { socket: socket.clone(), thread });
         assert!(old.is_none(), "a front opens one upstream socket per sender");
         socket
     }
 
     /// Sends, delays or drops a packet according to the link's fault.
     fn forward(&self, link: (ProxyPeer, ProxyPeer), socket: &Arc<UdpSocket>, to: SocketAddr, packet: &[u8]) {
-        let fault = lock(&self.rules).get(&link).copied().unwrap_or_default();
+        let fault = self.rules.lock().get(&link).copied().unwrap_or_default();
         let is_lost = fault.loss_per_mille > 0 && self.random_per_mille() < u64::from(fault.loss_per_mille);
-        let mut stats = lock(&self.stats);
+        let mut stats = self.stats.lock();
         let stats = stats.entry(link).or_default();
         if is_lost {
             stats.lost += 1;
@@ -330,7 +329,7 @@ impl ProxyState {
         }
         let due = Instant::now() + fault.delay;
         let packet = DelayedPacket { socket: socket.clone(), to, packet: packet.to_vec() };
-        lock(&self.delayed).entry(due).or_default().push(packet);
+        self.delayed.lock().entry(due).or_default().push(packet);
         self.changed.notify_one();
     }
 

@@ -19,8 +19,6 @@ pub(crate) mod s3_proxy;
 pub(crate) mod strict_workload;
 pub(crate) mod workload;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub(crate) use self::cluster::{ClusterOptions, TOKEN, TestCluster, path_string, runtime};
 pub(crate) use self::command::{CliCommand, CommandOutput, shell, shell_with_timeout};
 pub(crate) use self::fault_proxy::{LinkFault, ProxyPeer};
@@ -30,8 +28,3 @@ pub(crate) use self::proxied_cluster::ProxiedCluster;
 pub(crate) use self::raw_frames::{RawConnection, failure_of, frame, hello_for, hello_to_peers};
 pub(crate) use self::strict_workload::StrictWorkload;
 pub(crate) use self::workload::address;
-
-/// Locks a mutex even if a thread has panicked while holding it.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

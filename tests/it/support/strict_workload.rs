@@ -5,10 +5,11 @@
 //! strict quorum is not always reachable.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quorate_client::{Client, ClientError};
 use quorate_history::{Exception, ItemHistory, Policy, Quorum, Read, Write};
 use quorate_protocol::types::Address;
@@ -137,7 +138,7 @@ impl StrictWorkload {
     }
 
     fn with_item<T>(&self, key: u64, action: impl FnOnce(&mut ItemHistory) -> T) -> T {
-        let mut items = self.items.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut items = self.items.lock();
         action(items.entry(key).or_insert_with(|| ItemHistory::new(Policy::Siblings)))
     }
 

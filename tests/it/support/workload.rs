@@ -5,17 +5,17 @@
 //! writer adds the element as a sibling, so carts are always writable.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_client::{Client, ClientError};
 use quorate_protocol::types::Address;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use super::lock;
 use super::proxied_cluster::ProxiedCluster;
 use super::strict_workload::StrictWorkload;
 use crate::wait_for;
@@ -125,7 +125,7 @@ impl Workload {
     }
 
     fn last_errors(&self) -> Vec<String> {
-        let history = lock(&self.history);
+        let history = self.history.lock();
         history.attempts.iter().rev().filter_map(|attempt| attempt.error.clone()).take(3).collect()
     }
 
@@ -133,7 +133,7 @@ impl Workload {
     pub(crate) fn stop(self, runtime: &Runtime) -> WriteHistory {
         self.stop.store(true, Ordering::Relaxed);
         runtime.block_on(self.writers.join_all());
-        std::mem::take(&mut *lock(&self.history))
+        std::mem::take(&mut *self.history.lock())
     }
 }
 
@@ -164,18 +164,18 @@ impl Writer {
                 self.acknowledged[usize::from(self.side)].fetch_add(1, Ordering::Relaxed);
             }
             let error = result.err().map(|error| error.to_string());
-            lock(&self.history).attempts.push(WriteAttempt { started, side: self.side, error });
+            self.history.lock().attempts.push(WriteAttempt { started, side: self.side, error });
         }
     }
 
     async fn write(&self, sequence: usize) -> (Instant, Result<(), ClientError>) {
         let (key, value) =
             (format!("{} {sequence}", self.name), format!("{} {sequence} {}", self.name, "x".repeat(200)));
-        lock(&self.history).attempted_items.insert(key.clone(), value.clone());
+        self.history.lock().attempted_items.insert(key.clone(), value.clone());
         let started = Instant::now();
         let result = self.client.put(address(TABLE, &key), value.clone()).timeout(WRITE_TIMEOUT).send().await.map(drop);
         if result.is_ok() {
-            lock(&self.history).acked_items.insert(key, value);
+            self.history.lock().acked_items.insert(key, value);
         }
         (started, result)
     }
@@ -183,7 +183,7 @@ impl Writer {
     async fn add(&self, sequence: usize) -> (Instant, Result<(), ClientError>) {
         let cart = format!("{} cart {}", self.workload_name, sequence / CART_EVERY % CART_COUNT);
         let element = format!("{}t{sequence}", self.name);
-        lock(&self.history).attempted_carts.entry(cart.clone()).or_default().insert(element.clone());
+        self.history.lock().attempted_carts.entry(cart.clone()).or_default().insert(element.clone());
         let read = self.client.get(address(CARTS, &cart)).r(1).timeout(CART_READ_TIMEOUT).send().await;
         let (mut elements, context) = match &read {
             Ok(read) => (union(read.values.iter().map(|value| &value.bytes)), Some(&read.context)),
@@ -197,7 +197,7 @@ impl Writer {
             Some(context) => put.context(context).send().await.map(drop),
             None => put.sibling().send().await.map(drop),
         };
-        let mut history = lock(&self.history);
+        let mut history = self.history.lock();
         history.failed_cart_reads += usize::from(read.is_err());
         if result.is_ok() {
             history.acked_carts.entry(cart).or_default().insert(element);

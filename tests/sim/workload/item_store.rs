@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::records::RecordError;
@@ -265,7 +266,7 @@ impl SimItemStore {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, StoreState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Passes the response to the task that has sent the request `id`.

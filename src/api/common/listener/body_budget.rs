@@ -15,9 +15,10 @@
 //! rate.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::wire::{Failure, FailureCode};
 use tokio::select;
 use tokio::sync::Notify;
@@ -202,7 +203,7 @@ impl BodyBudget {
 
     fn lock(&self) -> MutexGuard<'_, UploadQueue> {
         // No code panics while holding this lock.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     /// Returns the number of bytes still available for buffering HTTP request bodies.

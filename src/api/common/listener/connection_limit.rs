@@ -16,9 +16,10 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::activity::{ConnectionActivity, ConnectionClass};
@@ -130,7 +131,7 @@ impl ConnectionLimit {
 
     fn lock(&self) -> MutexGuard<'_, ConnectionTable> {
         // Every change is a single insertion or removal, so the map is consistent even after a panic.
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock()
     }
 }
 

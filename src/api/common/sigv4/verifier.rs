@@ -1,7 +1,7 @@
 //! The checks that every signature passes, and the signing keys.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use aws_lc_rs::hmac;
@@ -9,6 +9,7 @@ use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hex::FromHex as _;
+use parking_lot::RwLock;
 use quorate_pki::Role;
 use quorate_protocol::access::AccessSecret;
 
@@ -99,7 +100,7 @@ impl Verifier {
         secret: &AccessSecret,
         is_signer: &dyn Fn(&SigningKey) -> bool,
     ) -> Option<SigningKey> {
-        let cached = match self.keys.read().unwrap_or_else(PoisonError::into_inner).get(scope.credential) {
+        let cached = match self.keys.read().get(scope.credential) {
             Some((cached, key)) if cached == secret => Some(key.clone()),
             _ => None,
         };
@@ -109,7 +110,7 @@ impl Verifier {
             return None;
         }
         if is_new {
-            let mut keys = self.keys.write().unwrap_or_else(PoisonError::into_inner);
+            let mut keys = self.keys.write();
             if keys.len() >= SIGNING_KEYS_MAX {
                 keys.clear();
             }
@@ -120,7 +121,7 @@ impl Verifier {
 
     #[cfg(test)]
     pub(super) fn cached_keys(&self) -> usize {
-        self.keys.read().unwrap().len()
+        self.keys.read().len()
     }
 }
 

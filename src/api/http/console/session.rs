@@ -4,7 +4,6 @@
 //! token in memory and checks it on every request, so expiry and revocation apply at once.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -12,6 +11,7 @@ use axum::http::StatusCode;
 use axum::http::header::{COOKIE, LOCATION, ORIGIN, SET_COOKIE};
 use axum::http::request::Parts;
 use axum::response::Response;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_frontend::ClientIdentity;
 use quorate_frontend::system::random;
 use quorate_pki::Role;
@@ -70,7 +70,7 @@ impl Sessions {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u128, Session>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -5,11 +5,12 @@
 //! at most once per [`MAX_AGE`], and only on demand. Failures are cached too, and an expired entry is never used.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_frontend::{ClientIdentity, NodeItemStore};
 use quorate_model::objects::{BucketConfig, BucketGeneration, BucketName, ObjectError, ObjectStore};
 use quorate_protocol::wire::Failure;
@@ -124,7 +125,7 @@ impl<K: Ord + Clone, V: Clone + Send + 'static> RecentLoads<K, V> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<K, (Instant, Load<V>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

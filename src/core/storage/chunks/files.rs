@@ -6,10 +6,11 @@ use std::io::{self, Read};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use quorate_protocol::replica::{ChunkDir, ChunkFile, FileName, ReadError, UnreadableCopy};
 use quorate_protocol::types::{Histogram, PartitionId, Seconds};
 use rustix::fs::{Mode, OFlags};
@@ -22,7 +23,6 @@ use crate::directory::DIRECTORY_MODE;
 use crate::meta::{self, MetaStore};
 use crate::options::StoreOptions;
 use crate::stats::StorageStats;
-use crate::threads::lock;
 
 /// The start of the name of a dropped partition's directory.
 const DROPPED_PREFIX: &str = "dropped-";
@@ -101,7 +101,7 @@ struct Subdir {
 
 impl PartitionDir {
     fn subdir(&self, number: u8) -> Arc<Mutex<Subdir>> {
-        Arc::clone(lock(&self.subdirs).entry(number).or_default())
+        Arc::clone(self.subdirs.lock().entry(number).or_default())
     }
 
     fn set_usage(&self, subdir: &mut Subdir, files: u64, bytes: u64) {
@@ -144,7 +144,7 @@ impl ChunkStore {
                         store.drop_partition(partition);
                     }
                 }
-                None if is_dropped_name(&name) => lock(&store.dropped).push(entry.path()),
+                None if is_dropped_name(&name) => store.dropped.lock().push(entry.path()),
                 _ => {}
             }
         }
@@ -180,7 +180,7 @@ impl ChunkStore {
         let path = partition_path(self.root(), partition);
         let renamed = self.check_present().and_then(|()| random()).and_then(|suffix| {
             let target = self.root().join(format!("{DROPPED_PREFIX}{partition}-{suffix:016x}"));
-            fs::rename(&path, &target).map(|()| lock(&self.dropped).push(target))
+            fs::rename(&path, &target).map(|()| self.dropped.lock().push(target))
         });
         // Even a rename can need space.
         match renamed.or_else(|error| if is_full(&error) { fs::remove_dir_all(&path) } else { Err(error) }) {
@@ -188,7 +188,7 @@ impl ChunkStore {
             Ok(()) | Err(_) => {}
         }
         // This comes last, because a concurrent scan could count the old files again.
-        lock(&self.partitions).remove(&partition);
+        self.partitions.lock().remove(&partition);
     }
 
     /// Moves the files of a partition aside and keeps them, because a newer copy of the database may name them.
@@ -210,10 +210,10 @@ impl ChunkStore {
 
     /// Removes one subdirectory of a dropped partition. Returns `false` if there is nothing to remove.
     pub(super) fn remove_dropped(&self) -> bool {
-        let Some(path) = lock(&self.dropped).pop() else { return false };
+        let Some(path) = self.dropped.lock().pop() else { return false };
         let removed = fs::read_dir(&path).and_then(|mut entries| match entries.next().transpose()? {
             Some(entry) if entry.file_type()?.is_dir() => {
-                fs::remove_dir_all(entry.path()).map(|()| lock(&self.dropped).push(path.clone()))
+                fs::remove_dir_all(entry.path()).map(|()| self.dropped.lock().push(path.clone()))
             }
             _ => fs::remove_dir_all(&path),
         });
@@ -232,7 +232,7 @@ impl ChunkStore {
 
     /// Adds the chunk files to a sample of the storage stats.
     pub(crate) fn add_to_sample(&self, stats: &mut StorageStats) {
-        let partitions = lock(&self.partitions);
+        let partitions = self.partitions.lock();
         for (partition, size) in &mut stats.partitions {
             let Some(dir) = partitions.get(partition) else { continue };
             let bytes = dir.bytes.load(Ordering::Relaxed);
@@ -240,7 +240,7 @@ impl ChunkStore {
             stats.chunks.bytes += bytes;
             stats.chunks.files += dir.files.load(Ordering::Relaxed);
         }
-        let health = lock(&self.health);
+        let health = self.health.lock();
         stats.chunks.write_times = health.write_times;
         let busy_since = health.reads.busy_since.into_iter().chain(health.writes.busy_since).min();
         stats.chunks.stalled_for = busy_since.map_or_default(|since| since.elapsed());
@@ -253,7 +253,7 @@ impl ChunkStore {
         let dir = self.partition(partition);
         let path = subdir_path(&dir.path, number);
         let state = dir.subdir(number);
-        let mut state = lock(&state);
+        let mut state = state.lock();
         let entries = match fs::read_dir(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             entries => entries.and_then(Iterator::collect),
@@ -280,7 +280,7 @@ impl ChunkStore {
             files: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
         };
-        Arc::clone(lock(&self.partitions).entry(partition).or_insert_with(|| Arc::new(new())))
+        Arc::clone(self.partitions.lock().entry(partition).or_insert_with(|| Arc::new(new())))
     }
 
     /// Creates a file, and makes it and the path to it durable.
@@ -293,7 +293,7 @@ impl ChunkStore {
         let number = FileName::subdirectory(name.position);
         let subdir_path = subdir_path(&dir.path, number);
         let subdir = dir.subdir(number);
-        let mut state = lock(&subdir);
+        let mut state = subdir.lock();
         let path = subdir_path.join(name.to_string());
         let create = || File::options().write(true).create_new(true).mode(0o600).open(&path);
         let file = match create() {
@@ -324,7 +324,7 @@ impl ChunkStore {
                 self.sync(File::open(self.root())?)?;
                 dir.is_durable.store(true, Ordering::Release);
             }
-            lock(&subdir).is_durable = true;
+            subdir.lock().is_durable = true;
         }
         self.check_present()
     }
@@ -364,7 +364,7 @@ impl ChunkStore {
 
     /// Increments a count of errors, and returns it if this one should be logged.
     fn count_error(&self, count: fn(&mut DiskHealth) -> &mut u64) -> Option<u64> {
-        let mut health = lock(&self.health);
+        let mut health = self.health.lock();
         health.last_error_at = Some(Instant::now());
         let count = count(&mut health);
         *count += 1;
@@ -377,14 +377,14 @@ impl ChunkDir for &ChunkStore {
         let started = Instant::now();
         let (codec, contents) = codec::encode(value);
         let length = u32::try_from(contents.len()).expect("decoding limits keep a value below 4 GiB");
-        lock(&self.health).writes.start();
+        self.health.lock().writes.start();
         let written = self.write_durably(partition, name, &contents);
-        lock(&self.health).writes.finish();
+        self.health.lock().writes.finish();
         written.map_err(|error| {
             self.report(&file_path(self.root(), partition, name), &error);
             format!("cannot write to the chunk directory: {error}")
         })?;
-        lock(&self.health).write_times.record_time(started.elapsed());
+        self.health.lock().write_times.record_time(started.elapsed());
         Ok(ChunkFile { name, codec, length })
     }
 
@@ -396,9 +396,9 @@ impl ChunkDir for &ChunkStore {
         out: &mut Vec<u8>,
     ) -> Result<(), UnreadableCopy> {
         let path = file_path(self.root(), partition, file.name);
-        lock(&self.health).reads.start();
+        self.health.lock().reads.start();
         let read = read_file(&path, file, out);
-        lock(&self.health).reads.finish();
+        self.health.lock().reads.finish();
         let Err(error) = read else { return Ok(()) };
         // An I/O error says nothing about the contents, and may pass.
         let is_corrupt = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData);
@@ -434,7 +434,7 @@ impl ChunkDir for &ChunkStore {
         let number = FileName::subdirectory(name.position);
         let path = file_path(self.root(), partition, name);
         let subdir = dir.subdir(number);
-        let mut state = lock(&subdir);
+        let mut state = subdir.lock();
         match fs::symlink_metadata(&path).and_then(|metadata| fs::remove_file(&path).map(|()| metadata.len())) {
             Ok(length) => {
                 let files = state.files.saturating_sub(1);
@@ -445,7 +445,7 @@ impl ChunkDir for &ChunkStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 drop(state);
                 drop(self.scan(partition, number));
-                state = lock(&subdir);
+                state = subdir.lock();
             }
             Err(error) => self.report(&path, &error),
         }

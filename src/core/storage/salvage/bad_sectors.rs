@@ -9,10 +9,10 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::Advice;
 use rustix::io::Errno;
 
@@ -20,7 +20,6 @@ use super::POLL_INTERVAL;
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::space::number_after;
-use crate::threads::lock;
 
 /// The time for which a read must keep failing. It is the timeout after which Linux resets a disk.
 pub(crate) const CONFIRM_AFTER: Duration = Duration::from_secs(30);
@@ -50,12 +49,12 @@ impl BadSectors {
         let offset = number_after(message, " offset ").unwrap_or(0);
         let end = offset.saturating_add(number_after(message, " len ").unwrap_or(u64::MAX));
         let read = FailedRead { family, bytes: offset..end, since: Instant::now(), is_confirmed: false };
-        lock(&self.0).entry(file.to_owned()).or_insert(read).is_confirmed
+        self.0.lock().entry(file.to_owned()).or_insert(read).is_confirmed
     }
 
     /// Repeats the failed reads. Returns whether one of them may be a bad sector that was not confirmed before.
     pub(crate) fn poll(&self, database: &Database, now: Instant) -> bool {
-        let failed = lock(&self.0).clone();
+        let failed = self.0.lock().clone();
         if failed.is_empty() {
             return false;
         }
@@ -69,7 +68,7 @@ impl BadSectors {
         for (file, mut read) in failed {
             let error = read_uncached(&dir.join(&file), &read.bytes).err();
             let Some(error) = error.filter(|error| error.kind() != io::ErrorKind::NotFound) else {
-                lock(&self.0).remove(&file);
+                self.0.lock().remove(&file);
                 continue;
             };
             if !is_disk_readable {
@@ -81,9 +80,9 @@ impl BadSectors {
             if read.is_confirmed && !was_confirmed {
                 database.record_corruption(read.family, &format!("{file} has a bad sector: {error}"));
             }
-            lock(&self.0).insert(file, read);
+            self.0.lock().insert(file, read);
         }
-        let are_tables_unreadable = !is_disk_readable && !lock(&self.0).is_empty();
+        let are_tables_unreadable = !is_disk_readable && !self.0.lock().is_empty();
         database.stats.io.are_tables_unreadable.store(are_tables_unreadable, Ordering::Relaxed);
         has_new
     }

@@ -1,10 +1,10 @@
 //! Keeps writers out of a column family while it is replaced. A write to the dropped one would stop the node.
 
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+
 use crate::column_family::CfName;
-use crate::threads::lock;
 
 /// A lock that lets one column family at a time be replaced, while writes to the others continue.
 #[derive(Debug, Default)]
@@ -28,13 +28,13 @@ impl SwapGate {
     /// Look up the handles after this call, and hold the guard until the commit. Calls must not be nested.
     pub(crate) fn begin_write(&self, writes_to: impl Fn(CfName) -> bool) -> RwLockReadGuard<'_, Option<CfName>> {
         loop {
-            let closed = self.closed.read().unwrap_or_else(PoisonError::into_inner);
+            let closed = self.closed.read();
             if !closed.is_some_and(&writes_to) {
                 return closed;
             }
             drop(closed);
             let started = Instant::now();
-            drop(lock(&self.swap));
+            drop(self.swap.lock());
             tracing::info!(waited = ?started.elapsed(), "a write had to wait for the swap of a column family");
         }
     }
@@ -46,14 +46,14 @@ impl SwapGate {
 
     /// Waits for the writes in progress, and makes later ones to `name` wait for the guard.
     pub(crate) fn begin_swap(&self, name: CfName) -> SwapGuard<'_> {
-        let swap = lock(&self.swap);
-        *self.closed.write().unwrap_or_else(PoisonError::into_inner) = Some(name);
+        let swap = self.swap.lock();
+        *self.closed.write() = Some(name);
         SwapGuard { gate: self, _swap: swap }
     }
 }
 
 impl Drop for SwapGuard<'_> {
     fn drop(&mut self) {
-        *self.gate.closed.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.gate.closed.write() = None;
     }
 }

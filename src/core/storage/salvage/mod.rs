@@ -32,12 +32,13 @@ pub(crate) mod reader;
 pub(crate) mod stage;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::replica::{Damage, DigestCodec, ItemKey, KeyKind, ReadError, log_entry_sequence};
 
 use self::reader::{Gaps, RowLookup, SalvageReader, indexed_item, kind_span};
@@ -49,7 +50,7 @@ use crate::job_pool::{Job, JobQueue};
 use crate::read_pool::{JOBS_MAX, ReadJob};
 use crate::rebuild::{RebuildError, Rebuilder, remove_dir};
 use crate::sampling::disk_stats;
-use crate::threads::{StorageThread, lock};
+use crate::threads::StorageThread;
 
 /// The pause between two rounds of the salvage thread. Shards poll at the same rate.
 const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1_000 });
@@ -109,7 +110,7 @@ impl SalvageState {
     pub(crate) fn record_write(&self, key: &[u8]) {
         if self.records_writes.load(Ordering::Relaxed)
             && log_entry_sequence(key).is_none()
-            && let Some(written) = &mut *lock(&self.written)
+            && let Some(written) = &mut *self.written.lock()
         {
             written.insert(Bytes::copy_from_slice(key));
             self.has_new_write.store(true, Ordering::Relaxed);
@@ -117,19 +118,19 @@ impl SalvageState {
     }
 
     fn take_written(&self) -> BTreeSet<Bytes> {
-        lock(&self.written).as_mut().map_or_default(std::mem::take)
+        self.written.lock().as_mut().map_or_default(std::mem::take)
     }
 
     /// Returns the damage of a corrupt partition to its shard.
     pub(crate) fn report(&self) -> Damage {
         self.is_reported.store(true, Ordering::Release);
-        lock(&self.progress).damage.clone().unwrap_or(Damage::Items(Vec::new()))
+        self.progress.lock().damage.clone().unwrap_or(Damage::Items(Vec::new()))
     }
 
     /// Asks for a copy without the unreadable items. If one is ready and `commit_rows` succeeds, pauses the partition
     /// for its swap, and returns `true`.
     pub(crate) fn request_discard(&self, commit_rows: impl FnOnce() -> bool) -> bool {
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         progress.discard_requested_at = Some(Instant::now());
         if !progress.is_discard_ready || !commit_rows() {
             return false;
@@ -144,13 +145,13 @@ impl SalvageState {
     }
 
     fn pause(&self) {
-        lock(&self.paused_reads).get_or_insert_default();
+        self.paused_reads.lock().get_or_insert_default();
         self.is_paused.store(true, Ordering::Release);
     }
 
     /// Passes a read of this column family to the read pool, after the swap if one is imminent.
     pub(crate) fn start_read(&self, job: ReadJob, reads: &JobQueue<ReadJob>) {
-        match &mut *lock(&self.paused_reads) {
+        match &mut *self.paused_reads.lock() {
             None => reads.push_or_reject(job),
             Some(paused) if paused.len() < JOBS_MAX => paused.push(job),
             Some(_) => job.reject(ReadError("too many reads wait for a repair; try another replica".to_owned())),
@@ -244,7 +245,7 @@ impl<'db> SalvageJob<'db> {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        lock(&self.reader.family.salvage.progress)
+        self.reader.family.salvage.progress.lock()
     }
 
     /// Updates the report for the shard. Returns the mode in which the partition can now be copied, if any.
@@ -347,15 +348,15 @@ impl<'db> SalvageJob<'db> {
     fn salvage(&self, mode: CopyMode, reserve: u64, reads: &JobQueue<ReadJob>) -> Result<(), RebuildError> {
         let family = &self.reader.family;
         let state = &family.salvage;
-        *lock(&state.written) = Some(BTreeSet::new());
+        *state.written.lock() = Some(BTreeSet::new());
         state.records_writes.store(true, Ordering::Relaxed);
         // The commits that may have missed the flag must end before the copy begins.
         drop(self.reader.database.swap_gate.begin_swap(family.name()));
         let result = StagedCopy::create(&self.reader, &self.gaps, mode, reserve).and_then(|copy| self.swap(copy));
         self.progress().is_discard_ready = false;
-        *lock(&state.written) = None;
+        *state.written.lock() = None;
         state.is_paused.store(family.is_replaced(), Ordering::Release);
-        let paused = lock(&state.paused_reads).take();
+        let paused = state.paused_reads.lock().take();
         paused.into_iter().flatten().for_each(|job| reads.push_or_reject(job));
         if let Err(error) = remove_dir(&Rebuilder::new(self.reader.database).partial_dir(family.name())) {
             tracing::warn!(%error, "failed to remove a staging directory; the next start removes it");

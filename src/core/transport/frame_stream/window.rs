@@ -4,9 +4,9 @@
 //! trip. The growth is charged to the client's memory quota until the session ends, because flow control credit cannot
 //! be revoked.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_protocol::latency::LinkStats;
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ impl SharedWindow {
     /// Records the transfer of `bytes`, and returns the new size of the window if it grows.
     pub(crate) fn record(&self, bytes: usize, min_rtt: Duration) -> Option<u32> {
         // No update can leave the window inconsistent.
-        self.0.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner).record(bytes, min_rtt, Instant::now())
+        self.0.as_ref()?.lock().record(bytes, min_rtt, Instant::now())
     }
 }
 

@@ -6,16 +6,16 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::select;
+use parking_lot::Mutex;
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::{ITEM_WAIT_MAX, WaitRequest};
 use tokio::sync::oneshot;
 
 use crate::tables::LeasedTable;
-use crate::{Error, Store, lock};
+use crate::{Error, Store};
 
 /// The pause instead of a request that has failed: about the time of a commit.
 const RETRY_DELAY: Duration = Duration::from_millis(16);
@@ -49,7 +49,7 @@ impl<S: Store> LeasedTable<S> {
     /// Returns a channel that closes when the wait for the item ends. Sends `request` unless one is in flight.
     fn join_wait(&self, request: WaitRequest) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        let mut waits = lock(&self.database.item_waits.0);
+        let mut waits = self.database.item_waits.0.lock();
         let waiters = waits.entry(request.address.clone()).or_default();
         waiters.push(sender);
         let is_first = waiters.len() == 1;
@@ -65,7 +65,7 @@ impl<S: Store> LeasedTable<S> {
                 };
                 // The owner may be frozen.
                 select(pin!(wait), pin!(store.sleep(2 * ITEM_WAIT_MAX))).await;
-                lock(&table.database.item_waits.0).remove(&request.address);
+                table.database.item_waits.0.lock().remove(&request.address);
             });
         }
         receiver

@@ -6,9 +6,10 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_model::item_store::read_page;
 use quorate_model::registers::{self, WriteError};
 use quorate_protocol::register::{Change, Condition, Revision};
@@ -18,7 +19,7 @@ use quorate_protocol::wire::RangeRequest;
 use super::{Invocation, Link, Receipts, WINDOW, digest, window_start};
 use crate::tables::LeasedTable;
 use crate::value::stored::Reader;
-use crate::{Database, Error, ErrorKind, InjectedBug, Store, lock};
+use crate::{Database, Error, ErrorKind, InjectedBug, Store};
 
 /// The ID of the archive's table. Those of other tables are random.
 const TABLE_ID: u128 = 0;
@@ -68,7 +69,7 @@ pub(crate) struct ArchiveCache(Mutex<CachedRows>);
 
 impl ArchiveCache {
     fn insert(&self, key: (ItemKey, Revision), row: Arc<Receipts>) {
-        let CachedRows { rows, order, bytes } = &mut *lock(&self.0);
+        let CachedRows { rows, order, bytes } = &mut *self.0.lock();
         let added = ROW_BYTES + row.bytes();
         if let Entry::Vacant(entry) = rows.entry(key) {
             entry.insert(row);
@@ -212,7 +213,7 @@ impl BatchReceipts {
             return true;
         }
         let key = item_key(item);
-        let cache = lock(&database.archive.0);
+        let cache = database.archive.0.lock();
         while let Some(link) = self.missing(invocation) {
             let Some(row) = cache.rows.get(&(key, link.revision)) else { return false };
             self.push_row(row.clone());

@@ -8,9 +8,10 @@
 //! slot, because the sweeper waits for these leases before it deletes below a new trim point.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_protocol::types::Instant;
 use quorate_protocol::wire::WritePurpose;
 use tokio::sync::oneshot;
@@ -18,7 +19,7 @@ use tokio::sync::oneshot;
 use super::log::{Log, SEARCH_SLOTS, too_busy};
 use super::slot::{SLOT_RECORDS_MAX, Slot, SlotEntry};
 use crate::tables::LEASE;
-use crate::{Database, Error, ErrorKind, InjectedBug, Store, lock};
+use crate::{Database, Error, ErrorKind, InjectedBug, Store};
 
 /// The time for which the known end of a log is used for new events. It bounds the slots that their searches pass.
 const END_AGE_MAX: Duration = Duration::from_millis(200);
@@ -148,7 +149,7 @@ pub(crate) struct Batchers(Mutex<BTreeMap<(u128, u8), SharedBatcher>>);
 impl Batchers {
     /// Returns the batcher of a log.
     pub(super) fn get(&self, stream: u128, shard: u8) -> BatcherHandle {
-        let mut batchers = lock(&self.0);
+        let mut batchers = self.0.lock();
         if batchers.len() >= BATCHERS_MAX && !batchers.contains_key(&(stream, shard)) {
             batchers.retain(|_, batcher| Arc::strong_count(batcher) > 1);
         }
@@ -163,13 +164,13 @@ pub(super) struct BatcherHandle(SharedBatcher);
 impl BatcherHandle {
     /// Returns the end of the log, if this node has seen it recently.
     pub(super) fn fresh_end(&self, now: Instant) -> Option<u64> {
-        let batcher = lock(&self.0);
+        let batcher = self.0.lock();
         (now < batcher.fresh_until).then_some(batcher.end)
     }
 
     /// Records that the log has just ended at `end`.
     pub(super) fn record_end(&self, end: u64, now: Instant) {
-        let mut batcher = lock(&self.0);
+        let mut batcher = self.0.lock();
         // A running task relies on `end` staying as it is.
         if !batcher.is_running {
             batcher.skip_to(end);
@@ -189,7 +190,7 @@ impl BatcherHandle {
         let now = node_store.instant();
         let (reply, answer) = oneshot::channel();
         let was_running = {
-            let mut batcher = lock(&self.0);
+            let mut batcher = self.0.lock();
             if next < batcher.start || !batcher.is_running && now >= batcher.fresh_until {
                 return Ok(Appended::SearchFrom(next));
             }
@@ -214,7 +215,7 @@ struct RunningGuard(Option<SharedBatcher>);
 impl Drop for RunningGuard {
     fn drop(&mut self) {
         if let Some(batcher) = &self.0 {
-            let mut batcher = lock(batcher);
+            let mut batcher = batcher.lock();
             batcher.is_running = false;
             batcher.waiting.clear();
         }
@@ -235,7 +236,7 @@ impl<S: Store> AppendTask<S> {
         loop {
             let now = self.store.instant();
             let (batch, end, resume_at) = {
-                let mut batcher = lock(&self.batcher);
+                let mut batcher = self.batcher.lock();
                 let batch = batcher.next_batch(now);
                 if batch.is_empty() {
                     batcher.is_running = false;
@@ -248,7 +249,7 @@ impl<S: Store> AppendTask<S> {
                 self.store.sleep_until(resume_at).await;
                 continue;
             }
-            let purpose = lock(&self.batcher).waiting.iter().map(|waiter| waiter.purpose).max().unwrap_or_default();
+            let purpose = self.batcher.lock().waiting.iter().map(|waiter| waiter.purpose).max().unwrap_or_default();
             // After one conflict the next slot is probably free. After two, this node may be many slots behind.
             let result =
                 if conflicts % 3 == 2 { self.catch_up(end).await } else { self.put(end, batch, purpose).await };
@@ -263,7 +264,7 @@ impl<S: Store> AppendTask<S> {
     /// Answers the records that cannot be tried again. A write with an unknown outcome is resolved by repeating it.
     fn fail(&self, error: &Error, purpose: WritePurpose) {
         let resume_at = self.store.instant().after(PAUSE_MAX);
-        let mut batcher = lock(&self.batcher);
+        let mut batcher = self.batcher.lock();
         batcher.resume_at = resume_at;
         let is_final = !matches!(error.kind, ErrorKind::ServiceUnavailable | ErrorKind::Throttling);
         // A full disk may accept the record of a delete that has arrived during the write.
@@ -285,7 +286,7 @@ impl<S: Store> AppendTask<S> {
             self.database.stats.stream_records.add(ours.entries().len() as u64);
             // Without a pause, a busy node would always reach the next slot first, and other nodes would starve.
             let now = self.store.instant();
-            lock(&self.batcher).resume_at = now.after((2 * now.since(began)).min(PAUSE_MAX));
+            self.batcher.lock().resume_at = now.after((2 * now.since(began)).min(PAUSE_MAX));
         }
         self.record(end, &[other.unwrap_or(ours)], was_free).await?;
         Ok(was_free)
@@ -302,14 +303,14 @@ impl<S: Store> AppendTask<S> {
     /// Records the slots that were just seen from `end` on, if they count.
     async fn record(&self, end: u64, slots: &[Slot], is_own: bool) -> Result<(), Error> {
         let now = self.store.instant();
-        let (mut trim_point, lease_end) = lock(&self.batcher).trim_point;
+        let (mut trim_point, lease_end) = self.batcher.lock().trim_point;
         if now >= lease_end {
             trim_point = self.log.trim_point(&self.store).await?;
-            lock(&self.batcher).trim_point = (trim_point, now.after(LEASE));
+            self.batcher.lock().trim_point = (trim_point, now.after(LEASE));
         }
         let has_bug = |bug| self.database.has_bug(bug);
         let is_unchecked = has_bug(InjectedBug::NoTrimCheck) || !is_own && has_bug(InjectedBug::TrimCheckOnlyAtTheEnd);
-        let mut batcher = lock(&self.batcher);
+        let mut batcher = self.batcher.lock();
         if end < trim_point && !is_unchecked {
             batcher.skip_to(trim_point);
         } else {

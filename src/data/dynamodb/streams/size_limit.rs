@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use parking_lot::Mutex;
 use quorate_protocol::types::Instant;
 use quorate_protocol::wire::WritePurpose;
 
@@ -20,7 +21,7 @@ use super::{StreamDefinition, StreamStatus};
 use crate::sweeper::{Cursor, clear_events};
 use crate::tables::catalog::{self, CatalogEntry};
 use crate::tables::{LeasedTable, TableName};
-use crate::{Database, Error, InjectedBug, Store, lock};
+use crate::{Database, Error, InjectedBug, Store};
 
 /// The size below which neither a full disk nor a small storage quota cuts a stream. The largest record fits.
 pub const STREAM_BYTES_MIN: u64 = 1 << 20;
@@ -67,13 +68,13 @@ impl StreamSizes {
 
     /// Returns the names whose streams were cut since the last call.
     pub fn take_cuts(&self) -> BTreeMap<TableName, CutCause> {
-        std::mem::take(&mut lock(&self.cuts))
+        std::mem::take(&mut self.cuts.lock())
     }
 }
 
 pub(super) fn report_cut(database: &Database, name: &TableName, cause: CutCause) {
     database.stats.stream_cuts.add(1);
-    lock(&database.stream_sizes.cuts).insert(name.clone(), cause);
+    database.stream_sizes.cuts.lock().insert(name.clone(), cause);
 }
 
 /// Consecutive slots of a log.
@@ -325,11 +326,11 @@ pub(super) async fn enforce<S: Store>(
 ) -> Result<Duration, Error> {
     let StreamSizes { bytes_max, names, .. } = &database.stream_sizes;
     let Some(bytes_max) = bytes_max.get() else { return Ok(pause) };
-    let mut sizes = lock(names).remove(name).unwrap_or_default();
+    let mut sizes = names.lock().remove(name).unwrap_or_default();
     let is_due = sizes.due <= store.instant();
     let result = if is_due { sizes.step(database, store, name, entry, bytes_max(name)).await } else { Ok(false) };
     let now = store.instant();
-    let mut names = lock(names);
+    let mut names = names.lock();
     names.retain(|_, other| now.since(other.due) < FORGET_AFTER);
     sizes.due = sizes.due.max(now);
     if result.as_ref().is_ok_and(|has_ended| *has_ended) {

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::jobs::{Claim, JobKey, JobOwners, JobRunner, JobSet, JobSpec, Schedule, ScheduleRef};
 use quorate_model::registers::SpawningStore;
 use quorate_protocol::types::{Instant, PartitionId, WallTime};
@@ -17,7 +18,7 @@ use super::standby::{self, Standby};
 use crate::items::WRITE_WAIT;
 use crate::tables::catalog::{self, Copies};
 use crate::tables::{LEASE_WAIT, LeasedTable, TableId, TableName};
-use crate::{Database, Error, ErrorKind, InjectedBug, Store, lock, streams};
+use crate::{Database, Error, ErrorKind, InjectedBug, Store, streams};
 
 /// The time limit of each request to the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -98,7 +99,7 @@ impl<S: Store> Context<S> {
 
     /// Locks the stats of the current round.
     pub(super) fn stats(&self) -> MutexGuard<'_, SweepStats> {
-        lock(&self.stats)
+        self.stats.lock()
     }
 
     /// Returns the partitions that this node sweeps, and those of which it is the second live owner.

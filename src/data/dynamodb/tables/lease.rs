@@ -9,16 +9,17 @@
 //! several callers wait for that read.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
 use quorate_protocol::types::Instant;
 use quorate_protocol::wire::WritePurpose;
 
 use super::{TableDefinition, TableName, TableStatus, catalog};
 use crate::indexes::IndexDefinition;
-use crate::{Database, Error, ErrorKind, InjectedBug, Session, Store, lock};
+use crate::{Database, Error, ErrorKind, InjectedBug, Session, Store};
 
 /// The time for which a node may use a definition.
 pub(crate) const LEASE: Duration = Duration::from_millis(250);
@@ -76,12 +77,12 @@ pub(crate) struct LeaseCache(Mutex<CachedTables>);
 
 impl LeaseCache {
     fn get(&self, name: &TableName) -> Option<CachedTable> {
-        lock(&self.0).tables.get(name).cloned()
+        self.0.lock().tables.get(name).cloned()
     }
 
     /// Records the result of a read from `start` to `end`, and returns its lease if the table is active.
     fn record(&self, name: &TableName, start: Instant, end: Instant, table: Option<TableDefinition>) -> Option<Lease> {
-        let CachedTables { tables, bytes } = &mut *lock(&self.0);
+        let CachedTables { tables, bytes } = &mut *self.0.lock();
         let lease = table.filter(|table| table.status == TableStatus::Active).map(|table| {
             let cached = tables.get(name).map(|cached| &cached.lease);
             let same =
@@ -108,7 +109,7 @@ impl LeaseCache {
 
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        lock(&self.0).tables.len()
+        self.0.lock().tables.len()
     }
 }
 

@@ -130,7 +130,7 @@ impl TestCluster {
     }
 
     /// Returns the items, the log of requests and the clock.
-    pub(crate) fn state(&self) -> std::sync::MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> parking_lot::MutexGuard<'_, State> {
         self.shared.lock()
     }
 

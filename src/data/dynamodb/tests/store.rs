@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Wake};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::test_util::evaluate;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
@@ -209,7 +210,7 @@ impl Wake for Shared {
 
 impl Shared {
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) async fn sleep(&self, duration: Duration) {

@@ -34,8 +34,9 @@ mod response;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_protocol::types::Address;
 
 pub use self::committed::CommittedTransactions;
@@ -48,7 +49,7 @@ pub(crate) use self::request::TransactWriteItems;
 pub use self::response::CancellationReason;
 use crate::error::Violations;
 use crate::tables::{LeasedTable, TableName};
-use crate::{Error, ErrorKind, Session, Store, lock};
+use crate::{Error, ErrorKind, Session, Store};
 
 /// Maximum number of actions in a transaction, as at AWS.
 const ACTIONS_MAX: usize = 100;
@@ -84,7 +85,7 @@ struct ActionPermit {
 impl Transactions {
     /// Admits `count` actions. A principal may have as many as remain free, so that it leaves room for the others.
     fn admit(&self, principal: String, count: usize) -> Result<ActionPermit, Error> {
-        let mut open = lock(&self.open_actions);
+        let mut open = self.open_actions.lock();
         let held = open.by_principal.get(&principal).copied().unwrap_or(0) + count;
         if held > OPEN_ACTIONS_MAX - open.total {
             return Err(Error::new(ErrorKind::Throttling, "too many transactions are running; retry"));
@@ -97,7 +98,7 @@ impl Transactions {
 
 impl Drop for ActionPermit {
     fn drop(&mut self) {
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         open.total -= self.count;
         if let Some((principal, held)) = open.by_principal.remove_entry(&self.principal)
             && held > self.count

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::Mutex;
 
 use futures_util::future::{Either, select};
+use parking_lot::Mutex;
 use quorate_protocol::types::{Address, Instant};
 use tokio::sync::oneshot;
 
-use crate::{Error, ErrorKind, Store, lock};
+use crate::{Error, ErrorKind, Store};
 
 /// The queues of the items for which the node runs transactions.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ impl TransactionQueues {
     }
 
     fn join(&self, addresses: Vec<Address>) -> (QueueEntry<'_>, Option<oneshot::Receiver<()>>) {
-        let mut queues = lock(&self.0);
+        let mut queues = self.0.lock();
         queues.last_number += 1;
         let number = queues.last_number;
         let mut blocked = 0;
@@ -79,14 +79,14 @@ impl TransactionQueues {
 
 impl QueueEntry<'_> {
     fn longest_queue(&self) -> Option<(usize, &Address)> {
-        let queues = lock(&self.queues.0);
+        let queues = self.queues.0.lock();
         self.addresses.iter().filter_map(|address| Some((queues.items.get(address)?.len(), address))).max()
     }
 }
 
 impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
-        let Queues { items, waiting, .. } = &mut *lock(&self.queues.0);
+        let Queues { items, waiting, .. } = &mut *self.queues.0.lock();
         waiting.remove(&self.number);
         for address in &self.addresses {
             let queue = items.get_mut(address).expect("a queue exists until it is empty");

@@ -18,7 +18,7 @@ use super::ACTIONS_MAX;
 use crate::envelope::Attempt;
 use crate::tables::{LeasedTable, TableName};
 use crate::value::stored::{Reader, write_integer, write_with_length};
-use crate::{Database, Error, ErrorKind, Store, lock, store};
+use crate::{Database, Error, ErrorKind, Store, store};
 
 const FORMAT: u8 = 1;
 /// The time after which a pending attempt is aborted. It bounds the time for which a crashed node blocks an item.
@@ -177,7 +177,7 @@ pub(super) async fn abort_if_overdue<S: Store>(
     revision: Revision,
 ) -> bool {
     let now = store.instant();
-    let first_seen = lock(&database.transactions.pending).first_seen(record.attempt.id, now);
+    let first_seen = database.transactions.pending.lock().first_seen(record.attempt.id, now);
     now.since(first_seen) >= PENDING_TTL && Box::pin(abort(store, record, revision)).await
 }
 

@@ -15,9 +15,10 @@
 
 mod schedule;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::view::View;
 
@@ -93,7 +94,7 @@ impl<T: Send + 'static> JobRunner<T> {
 
     /// Locks the schedule.
     pub fn schedule(&self) -> MutexGuard<'_, Schedule<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Spawns workers for the jobs that are due. A job's pauses are thus rounded up to the interval of these calls.
@@ -115,7 +116,7 @@ pub struct ScheduleRef<T>(Weak<Mutex<Schedule<T>>>);
 impl<T> ScheduleRef<T> {
     /// Calls `action` with the schedule, unless the runner has been dropped.
     pub fn with<R>(&self, action: impl FnOnce(&mut Schedule<T>) -> R) -> Option<R> {
-        self.0.upgrade().map(|schedule| action(&mut schedule.lock().unwrap_or_else(PoisonError::into_inner)))
+        self.0.upgrade().map(|schedule| action(&mut schedule.lock()))
     }
 }
 

@@ -5,9 +5,10 @@
 //! for both its quota and its metrics, so writes maintain no counters.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::MutexGuard;
 use quorate_protocol::types::Instant;
 
 use super::store::StoreError;

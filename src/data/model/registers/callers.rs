@@ -5,8 +5,8 @@
 //! has to all items.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::types::{Address, Hlc, WallTime, WriteId};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -55,6 +55,6 @@ impl CallerPool {
     #[expect(clippy::cast_possible_truncation, reason = "any 16 bits of the hash will do")]
     fn stripe(&self, address: &Address) -> MutexGuard<'_, Vec<WriteId>> {
         let hash = xxh3_64_with_seed(address.sort(), xxh3_64(address.key())) as u16;
-        self.stripes[usize::from(hash % STRIPES)].lock().unwrap_or_else(PoisonError::into_inner)
+        self.stripes[usize::from(hash % STRIPES)].lock()
     }
 }

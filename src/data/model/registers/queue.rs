@@ -14,9 +14,9 @@
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Instant, WriteId, backoff};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, UpdateRequest};
@@ -57,7 +57,7 @@ pub(super) struct UpdateQueues(Mutex<Senders>);
 
 impl UpdateQueues {
     pub(super) fn lock(&self) -> MutexGuard<'_, Senders> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

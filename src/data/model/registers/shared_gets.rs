@@ -10,9 +10,10 @@
 //! the leader fails, is canceled or takes too long, each follower sends its own get.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::GetReply;
 use tokio::sync::SetOnce;
@@ -108,7 +109,7 @@ impl SharedGets {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GetKey, Arc<SharedGet>>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock()
     }
 }
 

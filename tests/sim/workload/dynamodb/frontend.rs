@@ -2,12 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Wake as _, Waker};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use parking_lot::Mutex;
 use quorate_dynamodb::sweeper::Sweeper;
 use quorate_dynamodb::tables::TableName;
 use quorate_dynamodb::{Database, Error, Invocation, Requester};
@@ -113,7 +114,7 @@ impl Frontend {
         let latest = view.clone();
         // Two nodes sweep each table, as they do while they disagree on which owners are up.
         let sweeper = sweeper.with_rank(move |owners| {
-            let rank = owners.rank(&latest.lock().unwrap_or_else(PoisonError::into_inner), |_| true)?;
+            let rank = owners.rank(&latest.lock(), |_| true)?;
             (rank < 2).then_some(0)
         });
         let tasks = vec![sweep(sweeper, store.clone(), interval, shared).boxed_local()];
@@ -147,7 +148,7 @@ impl Frontend {
     pub(super) fn poll(&mut self, node: &SimNode, now: u64) {
         let clocks = node.clocks(now);
         self.store.set_time(clocks.instant, WallTime::from_millis(clocks.wall_time.as_millis() + self.clock_error_ms));
-        self.view.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&node.view);
+        self.view.lock().clone_from(&node.view);
         // The HTTP server cancels the request of a client that has left.
         self.calls.retain(|(connection, _)| !connection.is_closed());
         let waker = Waker::from(self.is_woken.clone());

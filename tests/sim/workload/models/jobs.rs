@@ -4,13 +4,14 @@
 //! good. Every node runs the jobs, and sends all their requests to itself. The work must get done.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt as _, stream};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_dynamodb::sweeper::Sweeper;
 use quorate_dynamodb::{Database, Operation, Session};
 use quorate_model::item_store::ItemStore as _;
@@ -88,7 +89,7 @@ struct Work {
 
 impl Work {
     fn pending(&self) -> MutexGuard<'_, BTreeSet<&'static str>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     fn finish_if(&self, is_done: bool, name: &str) {
@@ -125,7 +126,7 @@ impl ObjectJobHost for Host {
     }
 
     fn usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 
     fn record(&self, _: &str, event: ObjectJobEvent<'_>) {

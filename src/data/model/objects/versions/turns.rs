@@ -4,9 +4,10 @@
 //! Safety does not depend on the turns.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::GetReply;
 use tokio::sync::OwnedMutexGuard;
@@ -40,7 +41,7 @@ pub(in crate::objects) struct WriteTurn<'a> {
 
 impl WriteTurns {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<TurnKey, WriterQueue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
