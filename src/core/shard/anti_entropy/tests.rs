@@ -11,6 +11,7 @@ use quorate_protocol::replica::{DigestCodec, DigestRange, ItemPage, MapCursor};
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::wire::{Body, DiffReply};
 
+use super::exchange::{ExchangeOutcome, ExchangeStep};
 use super::*;
 
 const PARTITION: PartitionId = PartitionId::new(0);
