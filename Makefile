@@ -68,7 +68,7 @@ test: ## unit tests, quick process tests and 105 simulated clusters
 	@.ci/preflight disk 6
 	.ci/stages $@ deps-run build-shared process seeds build-unit unit
 
-LINTS := fmt workflow book deny clippy
+LINTS := lint book deny clippy
 # No deadline of these checks depends on the load, so `.ci/run` gives them the time that the other tests leave idle.
 IDLE_CHECKS := sim-checks models doctest doc
 
@@ -184,15 +184,11 @@ build-unit:
 unit:
 	$(TEST) $(UNIT) $(KEEP_GOING) --quiet -- $(FILTER) $(ARGS)
 
-fmt:
-	cargo fmt --all --check
-
-workflow: deps-workflow
-	@if command -v actionlint >/dev/null; then
-	  actionlint .github/workflows/*
-	else
-	  echo '*** workflow: SKIPPED: put actionlint or micromamba on the PATH'
-	fi
+lint: deps-lint
+	@status=0
+	cargo fmt --all --check || status=1
+	.ci/lint
+	exit "$$status"
 
 # The second command covers the code that is compiled only without `fault-injection`.
 clippy:

@@ -54,18 +54,8 @@ fn recipes_survive_killed_workers_and_nodes() {
 
 #[test]
 #[ignore = "system"]
-fn package_is_complete_and_passes_strict_type_checks() {
+fn installed_package_has_its_type_marker_and_license() {
     let dir = install_package();
-    let package = format!("'{ROOT}/src/python'");
-    for arguments in [
-        format!("ruff check --no-cache {package}"),
-        format!("ruff format --no-cache --check {package}/examples {package}/quorate {package}/tests"),
-        format!("ruff check --no-cache '{ROOT}/tests/bench/sites' '{ROOT}/tests/bench/alternatives'"),
-        "mypy --strict --package quorate".to_owned(),
-        format!("mypy --strict {package}/tests/typed_usage.py {package}/examples"),
-    ] {
-        run(&format!("python-client -B -m {arguments}"), dir.path());
-    }
     for file in ["quorate/py.typed", concat!("quorate-", env!("CARGO_PKG_VERSION"), ".dist-info/licenses/LICENSE")] {
         assert!(dir.path().join(file).exists(), "pip did not install {file}");
     }

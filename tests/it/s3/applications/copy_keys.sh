@@ -1,4 +1,5 @@
 # s5cmd and OpenTofu write a space in the source of a copy as `+`. Run with `sh -ex`.
+# shellcheck shell=sh
 
 export S3_ENDPOINT_URL="$AWS_ENDPOINT_URL"
 
