@@ -172,8 +172,13 @@ build-shared process seeds build-unit unit clippy doc doctest models sim-checks:
 build-shared:
 	cargo test $(SHARED) --test it --test tidy --test sim --no-run
 
+# A user needs no Python to run `make test`.
 process:
-	$(TEST) $(SHARED) --test it --test tidy $(KEEP_GOING) --quiet -- $(FILTER) $(ARGS)
+	@if [[ -z "$(IN_CI)" ]] && ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; then
+	  echo '*** process: SKIPPED the test of the Python client: put Python 3.15 or later on the PATH'
+	  skip='--skip python::basic_calls_'
+	fi
+	$(TEST) $(SHARED) --test it --test tidy $(KEEP_GOING) --quiet -- $(FILTER) $${skip:-} $(ARGS)
 
 seeds:
 	$(TEST) $(SHARED) --test sim --quiet -- $(FILTER) $(ARGS)

@@ -1,4 +1,4 @@
-//! Tests of the Python package, as pip installs it. The test cases are in `src/python/tests`.
+//! Tests of the Python package. The system tests install it with pip, and their cases are in `src/python/tests`.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -9,7 +9,7 @@ use quorate_bench::cluster::PortBlock;
 use tempfile::TempDir;
 
 use crate::dev_command::DevProcess;
-use crate::support::{PROGRAM, shell_with_timeout};
+use crate::support::{ClusterOptions, PROGRAM, TOKEN, TestCluster, shell, shell_with_timeout};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -32,6 +32,16 @@ fn run_cases(selection: &str) {
     let ports = PortBlock::reserve().expect("failed to reserve ports");
     let options = format!("-p no:cacheprovider --basetemp=tmp --program='{PROGRAM}' --base-port={}", ports.first());
     run(&format!("python-client -B -m pytest '{ROOT}/src/python/tests' {selection} {options}"), dir.path());
+}
+
+/// Outside CI, the Makefile skips this test if Python is missing or too old.
+#[test]
+fn basic_calls_work_with_only_the_standard_library() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let urls = format!("http://{} http://{}", cluster.http(0).address, cluster.http(1).address);
+    let line =
+        format!("PYTHONPATH='{ROOT}/src/python' python3 -B -S '{ROOT}/tests/it/python_basics.py' {TOKEN} {urls}");
+    shell(&line, &cluster.path(".")).expect_code(0).expect_stdout(&["done"]);
 }
 
 #[test]

@@ -131,6 +131,33 @@ impl S3Cluster {
     }
 }
 
+/// Needs no third-party client, so it runs in `make test`.
+#[test]
+fn objects_written_through_one_node_are_read_through_another() {
+    let s3 = S3Cluster::start(ClusterOptions::SMALL);
+    let writer = s3.client();
+    let reader = S3Client { http: HttpClient::new(s3.cluster.s3_address(1)), ..writer.clone() };
+    let read = |path: &str| reader.request("GET", path, None, b"");
+    // Large enough for several chunks.
+    let film: Vec<u8> = (0..=250).cycle().take(3_000_000).collect();
+
+    writer.request("PUT", "/media", None, b"").expect(200);
+    writer.request("PUT", "/media/note", None, b"hello").expect(200);
+    writer.request("PUT", "/media/film", None, &film).expect(200);
+    writer.request("PUT", "/media/copy", Some("/media/film"), b"").expect(200);
+    assert_eq!(read("/media/note").expect(200).body, b"hello");
+    assert!(read("/media/copy").expect(200).body == film, "the copy differs from the upload");
+
+    writer.request("DELETE", "/media/film", None, b"").expect(204);
+    read("/media/film").expect(404);
+    let listing = read("/media?list-type=2").expect(200).text();
+    let keys: Vec<_> = listing.split("<Key>").skip(1).filter_map(|rest| rest.split('<').next()).collect();
+    assert_eq!(keys, ["copy", "note"]);
+
+    let wrong_secret = S3Client { secret: "wrong".to_owned(), ..writer };
+    wrong_secret.request("GET", "/media/note", None, b"").expect(403);
+}
+
 #[test]
 #[ignore = "system"]
 fn boto3_supported_operations_succeed_and_unsupported_ones_fail() {
