@@ -6,7 +6,7 @@ use quorate_backup::{
 };
 use quorate_client::{Address, Client, ClientOptions, wall_clock_now};
 use quorate_model::objects::{
-    BucketAcl, BucketConfig, BucketName, CorsRule, Expiration, LifecycleRule, ObjectLabels, ObjectName,
+    BucketAcl, BucketConfig, BucketName, CorsRule, Expiration, LifecycleRule, ObjectLabels, ObjectName, ObjectPath,
     PublicReadPolicy,
 };
 use quorate_protocol::types::TableName;
@@ -461,8 +461,10 @@ fn skipping_restore_keeps_the_deletes_of_objects_but_ignores_failed_writes() {
         set_cors(0);
         site.s3.request_with("PUT", "/photos/lost", Some(("if-match", "\"other\"")), b"new").expect(404);
         let name = ObjectName::new("lost").unwrap();
-        let upload = runtime.block_on(objects.create_upload((&bucket, &name), ObjectLabels::default(), None)).unwrap();
-        runtime.block_on(objects.abort(&bucket, &name, upload)).unwrap();
+        let upload = runtime
+            .block_on(objects.create_upload(ObjectPath::new(&bucket, &name), ObjectLabels::default(), None))
+            .unwrap();
+        runtime.block_on(objects.abort(ObjectPath::new(&bucket, &name), upload)).unwrap();
     });
     let stats = stats.unwrap();
     assert_eq!((stats.restored, stats.concurrent), (1, 4));

@@ -8,7 +8,7 @@ use futures_util::TryStreamExt as _;
 use quorate_client::{Address, Client, ClientItemStore};
 use quorate_model::objects::{
     BucketConfig, BucketName, Expiration, LifecycleCursor, LifecycleRule, ListOptions, ListedVersion, ObjectCondition,
-    ObjectError, ObjectStore, VersionId, Versioning, manifest_address,
+    ObjectError, ObjectPath, ObjectStore, VersionId, Versioning, manifest_address,
 };
 use quorate_model::registers;
 use quorate_protocol::register::{Change, Condition};
@@ -67,25 +67,27 @@ impl<'a> Bucket<'a> {
             _ => self.site.put_object(&self.path(key), content),
         }
         let (bucket, name) = parse_path(&self.path(key));
-        self.runtime.block_on(self.objects.read_version((&bucket, &name), None)).unwrap().unwrap().id()
+        self.runtime.block_on(self.objects.read_version(ObjectPath::new(&bucket, &name), None)).unwrap().unwrap().id()
     }
 
     fn destroy(&self, key: &str, id: VersionId) {
         let (bucket, name) = parse_path(&self.path(key));
-        self.runtime.block_on(self.objects.delete_version((&bucket, &name), id, &ObjectCondition::None)).unwrap();
+        self.runtime
+            .block_on(self.objects.delete_version(ObjectPath::new(&bucket, &name), id, &ObjectCondition::None))
+            .unwrap();
     }
 
     fn tag(&self, key: &str, id: VersionId, value: &str) {
         let (bucket, name) = parse_path(&self.path(key));
         let tags = [("state".to_owned(), value.to_owned())].into();
-        self.runtime.block_on(self.objects.set_tags((&bucket, &name), Some(id), tags)).unwrap();
+        self.runtime.block_on(self.objects.set_tags(ObjectPath::new(&bucket, &name), Some(id), tags)).unwrap();
     }
 
     /// Returns the bytes of a version, or `-` for a marker.
     fn read(&self, key: &str, id: VersionId) -> anyhow::Result<Vec<u8>> {
         let (bucket, name) = parse_path(&self.path(key));
         self.runtime.block_on(async {
-            match self.objects.open_version((&bucket, &name), Some(id)).await {
+            match self.objects.open_version(ObjectPath::new(&bucket, &name), Some(id)).await {
                 Err(ObjectError::DeleteMarker { .. }) => Ok(b"-".to_vec()),
                 opened => Ok(opened?.read(0..u64::MAX).try_collect::<Vec<_>>().await?.concat()),
             }
@@ -334,7 +336,7 @@ fn backup_names_the_versions_of_an_object_whose_head_is_lost() {
     let intact = id(&site.create(&repository));
     let (bucket, name) = parse_path("docs/b");
     let store = docs.client.model_store();
-    let head = manifest_address(&bucket, &name);
+    let head = manifest_address(ObjectPath::new(&bucket, &name));
     docs.runtime.block_on(registers::write(&store, head, Condition::None, Change::Delete)).unwrap();
 
     let missing = format!("b (version {oldest}) of bucket docs (last in backup {intact})");

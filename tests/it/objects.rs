@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use quorate_client::{Client, wall_clock_now};
+use quorate_model::objects::ObjectPath;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Hlc, WriteId};
 use quorate_protocol::wire::{Body as _, Kind, UpdateRequest};
@@ -44,7 +45,7 @@ fn upload_and_download_each_survive_a_node_crash() {
     cluster.wait_all_ready();
 
     let (bucket, name) = parse_path("photos/cat");
-    let object = runtime.block_on(client.objects().open(&bucket, &name)).expect("open the object");
+    let object = runtime.block_on(client.objects().open(ObjectPath::new(&bucket, &name))).expect("open the object");
     assert_eq!(object.info().etag, info.etag);
     let mut fetched = Vec::new();
     let mut bytes = Box::pin(object.read(0..u64::MAX));

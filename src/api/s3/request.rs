@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use quorate_config::server::ListenerTls;
 use quorate_frontend::{NodeItemStore, StorageMeter};
 use quorate_model::item_store::Attempt;
-use quorate_model::objects::{BucketName, Invocation, ObjectName, ObjectStore};
+use quorate_model::objects::{BucketName, Invocation, ObjectName, ObjectPath, ObjectStore};
 use quorate_protocol::types::WallTime;
 
 use crate::address::{AddressingStyle, S3Address};
@@ -92,6 +92,10 @@ impl S3Request {
 
     pub(super) fn key(&self) -> &ObjectName {
         self.address.key.as_ref().expect("the operation is routed only for an object")
+    }
+
+    pub(super) fn path(&self) -> ObjectPath<'_> {
+        ObjectPath::new(self.bucket(), self.key())
     }
 
     /// Returns the value of a header, or `None` if it is absent or empty.

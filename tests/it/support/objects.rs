@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use quorate_client::{Client, wall_clock_now};
 use quorate_model::objects::{
-    BucketName, ByteSource, Deletion, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels, ObjectName,
+    BucketName, ByteSource, Deletion, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels, ObjectName, ObjectPath,
 };
 
 use super::cluster::{TestCluster, runtime};
@@ -34,7 +34,9 @@ pub(crate) async fn upload(client: &Client, path: &str, content: impl ByteSource
         Err(error) => return Err(error.into()),
     }
     let etag = || Ok(wall_clock_now().as_millis().to_string());
-    Ok(objects.put((&bucket, &name), &ObjectCondition::None, ObjectLabels::default(), content, etag).await?)
+    Ok(objects
+        .put(ObjectPath::new(&bucket, &name), &ObjectCondition::None, ObjectLabels::default(), content, etag)
+        .await?)
 }
 
 impl TestCluster {
@@ -47,7 +49,7 @@ impl TestCluster {
     pub(crate) fn get_object(&self, path: &str) -> Result<Vec<u8>> {
         let (bucket, name) = parse_path(path);
         self.with_client(async |client| {
-            let object = client.objects().open(&bucket, &name).await?;
+            let object = client.objects().open(ObjectPath::new(&bucket, &name)).await?;
             Ok(object.read(0..u64::MAX).try_collect::<Vec<_>>().await?.concat())
         })
     }
@@ -55,8 +57,9 @@ impl TestCluster {
     /// Deletes the object `BUCKET/NAME`, which must exist.
     pub(crate) fn delete_object(&self, path: &str) {
         let (bucket, name) = parse_path(path);
-        let deleted =
-            self.with_client(async |client| client.objects().delete(&bucket, &name, &ObjectCondition::None).await);
+        let deleted = self.with_client(async |client| {
+            client.objects().delete(ObjectPath::new(&bucket, &name), &ObjectCondition::None).await
+        });
         assert_ne!(deleted.expect("failed to delete the object"), Deletion::Absent, "{path} does not exist");
     }
 

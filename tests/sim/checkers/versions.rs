@@ -26,10 +26,10 @@ const STATES_MAX: usize = 100_000;
 pub(crate) const RETAINED_VERSIONS: u16 = 1;
 
 /// The histories of all objects in versioned buckets.
-pub(crate) type VersionHistories = Rc<RefCell<BTreeMap<ObjectPath, VersionHistory>>>;
+pub(crate) type VersionHistories = Rc<RefCell<BTreeMap<OwnedObjectPath, VersionHistory>>>;
 /// The versions of each object in a backup, from the newest to the oldest.
-pub(crate) type SavedVersions = BTreeMap<ObjectPath, Vec<SeenVersion>>;
-pub(crate) type ObjectPath = (BucketName, ObjectName);
+pub(crate) type SavedVersions = BTreeMap<OwnedObjectPath, Vec<SeenVersion>>;
+pub(crate) type OwnedObjectPath = (BucketName, ObjectName);
 
 /// The lifecycle rule that the tags of a version select, if its bucket has rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -25,7 +25,7 @@ use quorate_model::item_store::Attempt;
 use quorate_model::objects::gc_record::GcGracePeriods;
 use quorate_model::objects::{
     BucketName, Deletion, Expiration, Invocation, LifecycleCursor, LifecycleRule, ObjectCondition, ObjectError,
-    ObjectLabels, ObjectName, ObjectStore, PartSelection, first_manifest_address, manifest_address,
+    ObjectLabels, ObjectName, ObjectPath, ObjectStore, PartSelection, first_manifest_address, manifest_address,
 };
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
@@ -280,7 +280,7 @@ pub(super) fn adjust_request(sim: &SimCluster, session_kind: SessionKind, reques
                 update.condition = Condition::Revision(Revision::new(u64::MAX));
                 // The fence of an absent manifest is repeated until it applies, so it goes to an unused name.
                 if update.change == Change::Delete {
-                    let unused = manifest_address(&bucket(), &object_name(u64::MAX));
+                    let unused = manifest_address(ObjectPath::new(&bucket(), &object_name(u64::MAX)));
                     *update = UpdateRequest::new(unused, update.write_id, Condition::None, Change::Delete);
                 }
             }
@@ -323,14 +323,16 @@ async fn run_action(store: SimItemStore, name: u64, action: ObjectAction, conten
     let (objects, bucket, object) = (store.objects(), bucket(), object_name(name));
     let result = match action {
         ObjectAction::Put => put(&store, &object, ObjectCondition::None, content_id).await,
-        ObjectAction::PutIfUnchanged => match objects.open(&bucket, &object).await {
+        ObjectAction::PutIfUnchanged => match objects.open(ObjectPath::new(&bucket, &object)).await {
             Ok(old) => put(&store, &object, ObjectCondition::ETag(old.info().etag.clone()), content_id).await,
             Err(_) => put(&store, &object, ObjectCondition::Absent, content_id).await,
         },
-        ObjectAction::PutMultipart => put_multipart(&objects, (&bucket, &object), content_id).await,
+        ObjectAction::PutMultipart => put_multipart(&objects, ObjectPath::new(&bucket, &object), content_id).await,
         ObjectAction::PutDuringExpiration => put_during_expiration(&store, content_id).await,
         ObjectAction::PutBeforeLateAttempt => put_before_late_attempt(&store, content_id).await,
-        ObjectAction::Delete => objects.delete(&bucket, &object, &ObjectCondition::None).await.map(drop),
+        ObjectAction::Delete => {
+            objects.delete(ObjectPath::new(&bucket, &object), &ObjectCondition::None).await.map(drop)
+        }
         ObjectAction::Read => match read(&store, name).await {
             Ok(verdict) => return verdict.map(|()| 0),
             Err(error) => Err(error),
@@ -351,7 +353,10 @@ async fn put(
     content_id: u64,
 ) -> Result<(), ObjectError<RequestFailed>> {
     let etag = || Ok(content_id.to_string());
-    store.objects().put((&bucket(), name), &condition, ObjectLabels::default(), content(content_id), etag).await?;
+    store
+        .objects()
+        .put(ObjectPath::new(&bucket(), name), &condition, ObjectLabels::default(), content(content_id), etag)
+        .await?;
     if let ObjectCondition::ETag(etag) = condition {
         store.state().findings.matched_etag = Some(etag);
     }
@@ -371,12 +376,12 @@ async fn put_during_expiration(store: &SimItemStore, content_id: u64) -> Result<
     objects.configure_bucket(&bucket, |config| config.lifecycle = vec![rule.clone()]).await?;
     let put = |content: &'static str| {
         let (source, etag) = (stream::iter([Ok(Bytes::from(content))]), || Ok(String::new()));
-        objects.put((&bucket, &name), &ObjectCondition::None, ObjectLabels::default(), source, etag)
+        objects.put(ObjectPath::new(&bucket, &name), &ObjectCondition::None, ObjectLabels::default(), source, etag)
     };
     put("").await?;
     let (expired, replaced) = join(objects.lifecycle_step(&bucket, &mut LifecycleCursor::default()), put("new")).await;
     replaced?;
-    if objects.delete(&bucket, &name, &ObjectCondition::None).await? == Deletion::Absent {
+    if objects.delete(ObjectPath::new(&bucket, &name), &ObjectCondition::None).await? == Deletion::Absent {
         store.state().findings.wrongly_expired = Some(name);
     }
     expired.map(drop)
@@ -390,10 +395,18 @@ async fn put_before_late_attempt(store: &SimItemStore, content_id: u64) -> Resul
         let invocation = attempt.map(|attempt| Invocation::new("key", name.as_str().as_bytes(), attempt));
         let objects = store.objects().with_invocation(invocation);
         let digest = || Ok(etag.to_owned());
-        objects.put((&bucket, &name), &ObjectCondition::None, ObjectLabels::default(), stream::empty(), digest).await?;
+        objects
+            .put(
+                ObjectPath::new(&bucket, &name),
+                &ObjectCondition::None,
+                ObjectLabels::default(),
+                stream::empty(),
+                digest,
+            )
+            .await?;
     }
     let current = ObjectCondition::ETag("new".to_owned());
-    match store.objects().delete(&bucket, &name, &current).await {
+    match store.objects().delete(ObjectPath::new(&bucket, &name), &current).await {
         Err(ObjectError::ConditionFailed(_)) => store.state().findings.undone = Some(name),
         result => return result.map(drop),
     }
@@ -402,17 +415,17 @@ async fn put_before_late_attempt(store: &SimItemStore, content_id: u64) -> Resul
 
 async fn put_multipart(
     objects: &ObjectStore<SimItemStore>,
-    (bucket, name): (&BucketName, &ObjectName),
+    path: ObjectPath<'_>,
     content_id: u64,
 ) -> Result<(), ObjectError<RequestFailed>> {
-    let upload = objects.create_upload((bucket, name), ObjectLabels::default(), None).await?;
+    let upload = objects.create_upload(path, ObjectLabels::default(), None).await?;
     // The first upload of the part is not selected. Object GC deletes its chunks while the object exists.
     for attempt in [content_id ^ 1, content_id] {
-        objects.put_part((bucket, name, upload), 1, content(attempt), || Ok(attempt.to_string())).await?;
+        objects.put_part(path, upload, 1, content(attempt), || Ok(attempt.to_string())).await?;
     }
     let chosen = [PartSelection { number: 1, etag: Some(content_id.to_string()) }];
     let etag = |_: &[_]| Ok(content_id.to_string());
-    let complete = || objects.complete((bucket, name, upload), &ObjectCondition::None, &chosen, etag);
+    let complete = || objects.complete(path, upload, &ObjectCondition::None, &chosen, etag);
     // Like an S3 client, repeat a completion whose outcome is unknown.
     match complete().await {
         Err(ObjectError::OutcomeUnknown(_)) => complete().await.map(drop),
@@ -438,7 +451,7 @@ async fn read_and_verify(
     objects: &ObjectStore<SimItemStore>,
     name: u64,
 ) -> Result<Result<(), String>, ObjectError<RequestFailed>> {
-    let object = objects.open(&bucket(), &object_name(name)).await?;
+    let object = objects.open(ObjectPath::new(&bucket(), &object_name(name))).await?;
     let etag = object.info().etag.clone();
     let bytes: Vec<Bytes> = object.read(0..u64::MAX).try_collect().await?;
     let is_intact =

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use quorate_frontend::{NodeItemStore, RetryPolicy, ShardClient};
 use quorate_model::item_store::{Attempt, ItemStore as _};
-use quorate_model::objects::{BucketAcl, BucketName, ObjectCondition, ObjectName, ObjectStore};
+use quorate_model::objects::{BucketAcl, BucketName, ObjectCondition, ObjectName, ObjectPath, ObjectStore};
 use quorate_model::registers::RegisterStore as _;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::TableOwner;
@@ -36,7 +36,10 @@ fn versions_of_one_object_are_paged_without_those_of_longer_names() {
         objects.create_bucket(&bucket).await.unwrap();
         objects.enable_versioning(&bucket).await.unwrap();
         for name in ["cat", "cats"].repeat(60) {
-            objects.delete(&bucket, &ObjectName::new(name).unwrap(), &ObjectCondition::None).await.unwrap();
+            objects
+                .delete(ObjectPath::new(&bucket, &ObjectName::new(name).unwrap()), &ObjectCondition::None)
+                .await
+                .unwrap();
         }
     });
     let load = |target: &str| get(target).send_to(server.address).assert_status(200).text();

@@ -60,16 +60,17 @@ pub(crate) async fn complete(request: &S3Request) -> S3Result<Response> {
         S3Result::<_>::Ok(object_digest(mode.as_ref(), parts))
     };
     let id = requested_id(request);
-    let upload = (request.bucket(), request.key(), parse_id(id).ok_or_else(|| no_such_upload(id))?);
+    let upload = parse_id(id).ok_or_else(|| no_such_upload(id))?;
     let objects = request.objects();
     let condition = write_condition(&request.headers)?;
-    let completion = objects.complete(upload, &condition, &selected, |parts| digest(parts).map_err(io::Error::other));
+    let completion = objects
+        .complete(request.path(), upload, &condition, &selected, |parts| digest(parts).map_err(io::Error::other));
     let respond = |stored: &ObjectInfo| response(request, &stored.etag, Checksum::of(&stored.labels), stored.version);
     match Box::pin(completion).await {
         Err(ObjectError::NoSuchUpload) => {}
         completed => return Ok(respond(&completed.map_err(to_s3_error)?)),
     }
-    match objects.cancel(request.bucket(), request.key()).await.map_err(to_s3_error)? {
+    match objects.cancel(request.path()).await.map_err(to_s3_error)? {
         EarlierAttempt::None => Err(no_such_upload(id)),
         EarlierAttempt::Stored(stored) => Ok(respond(&stored)),
         // That attempt has verified the ETags that the request lists.

@@ -16,7 +16,7 @@ pub(crate) async fn list_parts(request: &S3Request) -> S3Result<Response> {
     let size = PageSize::parse(&request.query, "max-parts")?;
     let marker = parse_count("part-number-marker", request.query.get("part-number-marker"))?.unwrap_or(0);
     let upload = require_upload(request).await?;
-    let parts = request.objects().parts(request.bucket(), request.key(), upload.id).await;
+    let parts = request.objects().parts(request.path(), upload.id).await;
     let mut rest = parts.map_err(to_upload_error(id))?.into_iter().filter(|part| i32::from(part.number) > marker);
     let page: Vec<_> = rest.by_ref().take(size.limit).collect();
     let mut xml = XmlWriter::new("ListPartsResult");

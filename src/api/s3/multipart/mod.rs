@@ -42,7 +42,7 @@ fn requested_id(request: &S3Request) -> &str {
 async fn find_upload(request: &S3Request) -> S3Result<Option<Upload>> {
     let objects = request.objects();
     if let Some(id) = parse_id(requested_id(request)) {
-        match objects.find_upload(request.bucket(), request.key(), id).await {
+        match objects.find_upload(request.path(), id).await {
             Err(ObjectError::NoSuchUpload) => {}
             found => return found.map(Some).map_err(to_s3_error),
         }
@@ -65,10 +65,9 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
     let mut labels = parse_labels(&request.headers)?;
     let mode = parse_mode(request)?;
     labels.tags = parse_tags(request)?;
-    let target = (request.bucket(), request.key());
     acl::check_new_object(request).await?;
     UploadSpace::for_object(request, &labels, 0).await?;
-    let id = request.objects().create_upload(target, labels, mode.clone()).await.map_err(to_s3_error)?;
+    let id = request.objects().create_upload(request.path(), labels, mode.clone()).await.map_err(to_s3_error)?;
     let mut xml = XmlWriter::new("InitiateMultipartUploadResult");
     xml.text("Bucket", request.bucket().as_str()).text("Key", request.key().as_str()).text("UploadId", &format_id(id));
     let mut response = xml.respond();
@@ -157,14 +156,13 @@ async fn store_part(
         Some(mode) => BodyHasher::with_algorithms(&expected, &[&mode.algorithm]),
         None => BodyHasher::with_algorithms(&expected, &CRC_ALGORITHMS.map(|(name, _)| name)),
     };
-    let target = (request.bucket(), request.key(), upload);
     let finish = || hasher.finish(&expected);
-    let stored = request.objects().add_part(target, number, hasher.wrap(body), finish).await;
+    let stored = request.objects().add_part(request.path(), upload, number, hasher.wrap(body), finish).await;
     stored.map_err(to_upload_error(requested_id(request)))
 }
 
 pub(super) async fn abort(request: &S3Request) -> S3Result<Response> {
     let id = require_upload(request).await?.id;
-    let aborted = request.objects().abort(request.bucket(), request.key(), id).await;
+    let aborted = request.objects().abort(request.path(), id).await;
     aborted.map(|()| response::empty(StatusCode::NO_CONTENT)).map_err(to_upload_error(requested_id(request)))
 }

@@ -5,7 +5,7 @@ use axum::response::Response;
 use quorate_frontend::NodeItemStore;
 use quorate_model::objects::{
     Announcement, BucketName, EarlierAttempt, EarlyResponse, Object, ObjectCondition, ObjectError, ObjectInfo,
-    ObjectLabels, ObjectName, VersionId, Versioning,
+    ObjectLabels, ObjectName, ObjectPath, VersionId, Versioning,
 };
 
 use super::conditions::check_copy_source;
@@ -54,13 +54,14 @@ impl CopySource {
 /// Opens the source object of a copy, and checks the conditions on it.
 pub(crate) async fn open_copy_source(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
     let source = CopySource::parse(&request.headers)?;
-    let object = match request.objects().open_version((&source.bucket, &source.key), source.version).await {
-        Err(ObjectError::DeleteMarker { id, .. }) if source.version.is_some() => {
-            return Err(s3_error!(InvalidRequest, "cannot copy the version {id}, because it is a delete marker"));
-        }
-        Err(ObjectError::DeleteMarker { .. }) => return Err(no_such_key(&source.key)),
-        opened => opened.map_err(to_s3_error)?,
-    };
+    let object =
+        match request.objects().open_version(ObjectPath::new(&source.bucket, &source.key), source.version).await {
+            Err(ObjectError::DeleteMarker { id, .. }) if source.version.is_some() => {
+                return Err(s3_error!(InvalidRequest, "cannot copy the version {id}, because it is a delete marker"));
+            }
+            Err(ObjectError::DeleteMarker { .. }) => return Err(no_such_key(&source.key)),
+            opened => opened.map_err(to_s3_error)?,
+        };
     check_copy_source(&request.headers, object.info())?;
     Ok(object)
 }
@@ -78,7 +79,7 @@ pub(crate) fn version_headers(added: Option<VersionId>, source: Option<VersionId
 /// Copies an object by streaming its bytes through this node. The copy shares no chunks with the source.
 pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let is_slow = tokio::time::sleep(PREPARE_DELAY);
-    let target = (request.bucket(), request.key());
+    let target = request.path();
     let names = CopySource::parse(&request.headers)?;
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
     acl::check_new_object(request).await?;
@@ -88,7 +89,7 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     };
     let source_version = source.info().version;
     // A copy of a chosen version onto its own key makes it current again, whatever has been written since.
-    let is_same_object = target == (&names.bucket, &names.key)
+    let is_same_object = target == ObjectPath::new(&names.bucket, &names.key)
         && (names.version.is_none()
             || source_version.is_none() && versioning::read(request).await? == Versioning::Disabled);
     let sets_storage = request.header(ObjectLabels::STORAGE_CLASS).or(request.header(encryption::HEADER)).is_some();
@@ -148,7 +149,7 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
 
 /// Ends a copy whose source is missing or fails a condition. It may have changed after an earlier attempt copied it.
 async fn end_without_source(request: &S3Request, source: &CopySource, error: S3Error) -> S3Result<Response> {
-    match request.objects().cancel(request.bucket(), request.key()).await.map_err(to_s3_error)? {
+    match request.objects().cancel(request.path()).await.map_err(to_s3_error)? {
         EarlierAttempt::None => Err(error),
         EarlierAttempt::Stored(stored) => Ok(copy_response(&stored, source.version)),
         // A success needs the ETag of the copy.

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use futures_util::{StreamExt as _, stream};
 use quorate_frontend::NodeItemStore;
-use quorate_model::objects::{Deletion, ObjectCondition, ObjectName, ObjectStore, VersionId, Versioning};
+use quorate_model::objects::{Deletion, ObjectCondition, ObjectName, ObjectPath, ObjectStore, VersionId, Versioning};
 
 use super::conditions::{etag_condition, write_condition};
 use super::versions::{parse_version, requested_version, set_marker, set_version};
@@ -52,7 +52,7 @@ impl DeleteTarget {
         {
             request.caller.require_admin(request.bucket(), "delete a version by its ID")?;
             admit_delete(request, name, Some(id), condition).await?;
-            let deleted = Box::pin(objects.delete_version((request.bucket(), name), id, condition));
+            let deleted = Box::pin(objects.delete_version(ObjectPath::new(request.bucket(), name), id, condition));
             return deleted.await.map_err(to_s3_error);
         }
         if let Some(meter) = request.bucket_meter()
@@ -61,7 +61,7 @@ impl DeleteTarget {
             return Box::pin(add_marker(request, meter, &objects, name, condition)).await;
         }
         admit_delete(request, name, None, condition).await?;
-        objects.delete(request.bucket(), name, condition).await.map_err(to_s3_error)
+        objects.delete(ObjectPath::new(request.bucket(), name), condition).await.map_err(to_s3_error)
     }
 }
 

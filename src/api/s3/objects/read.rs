@@ -38,7 +38,7 @@ pub(crate) async fn head(request: &S3Request) -> S3Result<Response> {
 /// Opens the version that the request selects.
 pub(crate) async fn open(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
     let version = requested_version(request)?;
-    let opened = request.objects().open_version((request.bucket(), request.key()), version).await;
+    let opened = request.objects().open_version(request.path(), version).await;
     opened.map_err(|error| to_version_error(request, error))
 }
 

@@ -53,7 +53,7 @@ async fn set_tags(request: &S3Request, tags: BTreeMap<String, String>, status: S
     if let Some(version) = version {
         Box::pin(authorize_version(request, version)).await?;
     }
-    let tagged = request.objects().set_tags((request.bucket(), request.key()), version, tags).await;
+    let tagged = request.objects().set_tags(request.path(), version, tags).await;
     let tagged = tagged.map_err(|error| to_version_error(request, error))?;
     let mut response = response::empty(status);
     set_version(response.headers_mut(), tagged.or(version));
@@ -63,7 +63,7 @@ async fn set_tags(request: &S3Request, tags: BTreeMap<String, String>, status: S
 /// Requires `admin` for the tags of a noncurrent version, because they can make a lifecycle rule destroy it at once.
 /// A version that is replaced after this check still has the rule's whole period ahead of it.
 async fn authorize_version(request: &S3Request, version: VersionId) -> S3Result<()> {
-    match request.objects().open(request.bucket(), request.key()).await {
+    match request.objects().open(request.path()).await {
         Ok(current) if current.info().version.unwrap_or(VersionId::NULL) == version => return Ok(()),
         Ok(_) | Err(ObjectError::NoSuchObject(..) | ObjectError::DeleteMarker { .. }) => {}
         Err(error) => return Err(to_s3_error(error)),

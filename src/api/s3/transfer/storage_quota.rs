@@ -11,8 +11,8 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use quorate_frontend::{NodeItemStore, StorageMeter, StorageReservation};
 use quorate_model::objects::{
-    Deletion, EarlierAttempt, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectStore, VersionId,
-    manifest_bytes,
+    Deletion, EarlierAttempt, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectPath, ObjectStore,
+    VersionId, manifest_bytes,
 };
 use quorate_protocol::wire::{Failure, FailureCode};
 
@@ -72,7 +72,7 @@ async fn refuse_upload(request: &S3Request, failure: Failure) -> S3Error {
     if failure.code.is_retryable() || !matches!(request.operation.name, "PutObject" | "CopyObject") {
         return quota_error(failure);
     }
-    match request.objects().cancel(request.bucket(), request.key()).await {
+    match request.objects().cancel(request.path()).await {
         Ok(EarlierAttempt::None) => quota_error(failure),
         Ok(EarlierAttempt::Stored(_) | EarlierAttempt::Replaced) => {
             s3_error!(InternalError, "an earlier attempt of this request has stored the object; {}", failure.message)
@@ -132,7 +132,7 @@ pub(crate) async fn admit_delete(
     condition: &ObjectCondition,
 ) -> S3Result<()> {
     let Some(meter) = request.bucket_meter().filter(|meter| !meter.has_room(0)) else { return Ok(()) };
-    if Box::pin(request.objects().would_delete((request.bucket(), name), version, condition))
+    if Box::pin(request.objects().would_delete(ObjectPath::new(request.bucket(), name), version, condition))
         .await
         .map_err(to_s3_error)?
     {
@@ -157,13 +157,13 @@ pub(crate) async fn add_marker(
     match space {
         Err(refusal) if *condition == ObjectCondition::Absent => Err(quota_error(refusal)),
         Err(refusal) if *condition == ObjectCondition::None => {
-            match objects.delete(request.bucket(), name, &ObjectCondition::Present).await {
+            match objects.delete(ObjectPath::new(request.bucket(), name), &ObjectCondition::Present).await {
                 Err(ObjectError::NoSuchObject(..) | ObjectError::ConditionFailed(_)) => Err(quota_error(refusal)),
                 deleted => deleted.map_err(to_s3_error),
             }
         }
         // Every other condition requires an object.
-        _ => objects.delete(request.bucket(), name, condition).await.map_err(to_s3_error),
+        _ => objects.delete(ObjectPath::new(request.bucket(), name), condition).await.map_err(to_s3_error),
     }
 }
 

@@ -30,7 +30,7 @@ use super::extent::Extent;
 use super::gc_record::{GcCause, GcRecord, VersionSearch};
 use super::invocation::{Target, TargetWrite};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels};
-use super::names::{BucketName, ObjectName};
+use super::names::ObjectPath;
 use super::read::manifest_address;
 use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of};
 use super::upload::upload_address;
@@ -103,8 +103,7 @@ pub(super) struct Original {
 
 /// A requested change of an object, and what its attempts have learned.
 pub(super) struct Commit<'a> {
-    bucket: &'a BucketName,
-    name: &'a ObjectName,
+    path: ObjectPath<'a>,
     condition: &'a ObjectCondition,
     /// The new manifest, or `None` for a delete.
     new: Option<&'a Manifest>,
@@ -132,7 +131,7 @@ pub(super) struct Committed {
 
 impl<'a> Commit<'a> {
     pub(super) fn new(
-        (bucket, name): (&'a BucketName, &'a ObjectName),
+        path: ObjectPath<'a>,
         condition: &'a ObjectCondition,
         new: Option<&'a Manifest>,
         original: Option<Original>,
@@ -140,8 +139,7 @@ impl<'a> Commit<'a> {
         let is_versioned = original.is_some_and(|original| original.id.is_some());
         let record_read_at = Instant::default();
         Self {
-            bucket,
-            name,
+            path,
             condition,
             new,
             original,
@@ -199,7 +197,7 @@ impl<'a> Commit<'a> {
 impl ObjectCondition {
     pub(super) fn check<E: std::error::Error>(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         current: Option<&Manifest>,
     ) -> Result<(), ObjectError<E>> {
         match (self, current) {
@@ -208,7 +206,7 @@ impl ObjectCondition {
             (Self::Unchanged(etag, labels), Some(current)) if *etag == current.etag && **labels == current.labels => {
                 Ok(())
             }
-            (_, None) => Err(ObjectError::NoSuchObject(bucket.clone(), name.clone())),
+            (_, None) => Err(ObjectError::NoSuchObject(path.bucket.clone(), path.name.clone())),
             (_, Some(_)) => Err(ObjectError::ConditionFailed(self.clone())),
         }
     }
@@ -236,44 +234,39 @@ impl ObjectCondition {
 
 impl<I: RegisterStore> ObjectStore<I> {
     /// Deletes an object if `condition` holds. In a versioned bucket, this adds a delete marker and destroys nothing.
-    pub async fn delete(
-        &self,
-        bucket: &BucketName,
-        name: &ObjectName,
-        condition: &ObjectCondition,
-    ) -> Result<Deletion, StoreError<I>> {
-        let committed = self.commit(Commit::new((bucket, name), condition, None, None)).await;
+    pub async fn delete(&self, path: ObjectPath<'_>, condition: &ObjectCondition) -> Result<Deletion, StoreError<I>> {
+        let committed = self.commit(Commit::new(path, condition, None, None)).await;
         if matches!(committed, Err(ObjectError::NoSuchObject(..))) {
-            self.find_bucket(bucket).await?;
+            self.find_bucket(path.bucket).await?;
         }
         let committed @ Committed { outcome, version, .. } = committed?;
         if let Some(marker) = version {
-            self.keep_bucket((bucket, name), committed).await?;
+            self.keep_bucket(path, committed).await?;
             return Ok(Deletion::Marker(marker));
         }
         if outcome != CommitOutcome::AlreadyAbsent {
             return Ok(Deletion::Removed);
         }
         // The tombstone stops a restore that has yet to reach the object.
-        let tombstone = self.write_if(manifest_address(bucket, name), Condition::Absent, Change::Delete).await;
+        let tombstone = self.write_if(manifest_address(path), Condition::Absent, Change::Delete).await;
         tombstone.map(|_| Deletion::Absent)
     }
 
     /// Returns whether the version `id` exists, or else a current version that is not a marker, and `condition` holds.
     pub async fn would_delete(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         id: Option<VersionId>,
         condition: &ObjectCondition,
     ) -> Result<bool, StoreError<I>> {
-        let Ok(head) = Head::of(&self.read(manifest_address(bucket, name)).await?) else {
+        let Ok(head) = Head::of(&self.read(manifest_address(path)).await?) else {
             return Ok(matches!(condition, ObjectCondition::None | ObjectCondition::Present));
         };
-        if condition.check::<I::Error>((bucket, name), head.manifest()).is_err() {
+        if condition.check::<I::Error>(path, head.manifest()).is_err() {
             return Ok(false);
         }
         let Some(id) = id else { return Ok(head.manifest().is_some()) };
-        match self.find_version((bucket, name), &head, id).await {
+        match self.find_version(path, &head, id).await {
             Err(ObjectError::UndecodableVersion(..)) => Ok(true),
             found => Ok(found?.is_some()),
         }
@@ -297,7 +290,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<Committed, StoreError<I>> {
         commit.reserved_id = self.reservation.as_deref().and_then(Reservation::finish);
         commit.is_versioned |= commit.reserved_id.is_some();
-        let mut target = self.target(manifest_address(commit.bucket, commit.name));
+        let mut target = self.target(manifest_address(commit.path));
         // Later versions must get greater IDs, whatever the clocks.
         target.revision_floor = commit.fixed_id().filter(|id| *id != VersionId::NULL).map(VersionId::revision);
         let mut result = self.try_commit(&mut target, content, known, &mut commit).await;
@@ -343,7 +336,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let first_steps = async {
             let found = match known {
                 Some(found) => found,
-                None => self.read(manifest_address(commit.bucket, commit.name)).await?,
+                None => self.read(manifest_address(commit.path)).await?,
             };
             let outcome = self.prepare_commit(commit, &found, write_time(&found)).await?;
             Ok::<_, StoreError<I>>((found, outcome))
@@ -359,7 +352,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 return Ok(outcome);
             }
             let change = commit.change(Head::default());
-            match self.write_unversioned(target, commit.bucket, commit.record_read_at, &found, change).await? {
+            match self.write_unversioned(target, commit.path.bucket, commit.record_read_at, &found, change).await? {
                 Some(TargetWrite::ConditionFailed(current)) => found = current,
                 Some(decided) => return commit.condition.outcome(&decided, commit),
                 None => commit.is_versioned = true,
@@ -377,8 +370,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         found: &GetReply,
         first_seen: Option<Hlc>,
     ) -> Result<Option<CommitOutcome>, StoreError<I>> {
-        let Commit { bucket, name, condition, new, .. } = *commit;
-        let address = manifest_address(bucket, name);
+        let Commit { path, condition, new, .. } = *commit;
+        let address = manifest_address(path);
         let head = self.skip_undecodable(&address, Head::of(found)).unwrap_or_default();
         commit.is_versioned |= head.is_versioned;
         if has_bug(VersionBug::IgnoreVersionedHead) && commit.record.is_some() {
@@ -401,12 +394,12 @@ impl<I: RegisterStore> ObjectStore<I> {
             Some(old) if may_be_superseded && old.is_unconditional && write_time(found) != first_seen => {
                 return Ok(Some(CommitOutcome::Superseded));
             }
-            old => condition.check((bucket, name), old)?,
+            old => condition.check(path, old)?,
         }
-        let release = head.manifest().map(|old| self.release_chunks((bucket, name), old, VersionId::NULL));
+        let release = head.manifest().map(|old| self.release_chunks(path, old, VersionId::NULL));
         commit.record_read_at = self.items.instant();
         let (checked, released, record) =
-            join3(self.check_upload(commit), OptionFuture::from(release), self.bucket_record(bucket)).await;
+            join3(self.check_upload(commit), OptionFuture::from(release), self.bucket_record(path.bucket)).await;
         checked?;
         released.transpose()?;
         let is_absent = new.is_none() && !exists;
@@ -417,7 +410,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 commit.has_confirmed_bucket = exists && !commit.is_versioned && !record.is_marked;
             }
             None if is_absent || new.is_some_and(Manifest::is_multipart) => {
-                return Err(ObjectError::NoSuchBucket(bucket.clone()));
+                return Err(ObjectError::NoSuchBucket(path.bucket.clone()));
             }
             None => {}
         }
@@ -431,8 +424,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         commit: &Commit<'_>,
         known: GetReply,
     ) -> Result<CommitOutcome, StoreError<I>> {
-        let Commit { bucket, name, condition, new, .. } = *commit;
-        let address = manifest_address(bucket, name);
+        let Commit { path, condition, new, .. } = *commit;
+        let address = manifest_address(path);
         let (_turn, mut found) = self.take_turn(address.clone(), Some(known)).await?;
         for _ in 0..CAS_ATTEMPTS_MAX {
             let head = Head::of(&found).map_err(ObjectError::UndecodableHead)?;
@@ -446,15 +439,14 @@ impl<I: RegisterStore> ObjectStore<I> {
             } else {
                 self.check_not_deleted(commit, &found, &head).await?;
                 // A completion whose version is in a row is a repeat, even if its condition no longer holds.
-                if let Err(failed) = condition.check((bucket, name), head.manifest()) {
+                if let Err(failed) = condition.check(path, head.manifest()) {
                     return self.check_upload(commit).await.and(Err(failed));
                 }
                 if commit.reserved_id.is_some_and(|id| !head.admits_reserved(id, condition)) {
                     return Err(ObjectError::Contended);
                 }
             }
-            let (checked, settled) =
-                join(self.check_upload(commit), self.settle((bucket, name), &head, revision)).await;
+            let (checked, settled) = join(self.check_upload(commit), self.settle(path, &head, revision)).await;
             checked?;
             if !settled? {
                 found = self.read(address.clone()).await?;
@@ -491,8 +483,8 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Checks that a restore may write the version `id`, and releases the chunks of the one that it replaces.
     async fn release_restored(&self, commit: &Commit<'_>, head: &Head, id: VersionId) -> Result<(), StoreError<I>> {
-        let Commit { bucket, name, condition, .. } = *commit;
-        let old = match self.find_version((bucket, name), head, id).await {
+        let Commit { path, condition, .. } = *commit;
+        let old = match self.find_version(path, head, id).await {
             Ok(None) => return Ok(()),
             Ok(Some(old)) => old.manifest,
             Err(ObjectError::UndecodableVersion(..)) => None,
@@ -502,7 +494,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             return Err(ObjectError::ConditionFailed(condition.clone()));
         }
         let Some(old) = old else { return Ok(()) };
-        self.release_chunks((bucket, name), &old, id).await
+        self.release_chunks(path, &old, id).await
     }
 
     /// Fails if the condition is [`ObjectCondition::AbsentSince`], and the object has had such a delete.
@@ -511,7 +503,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let is_deleted = if let Some(id) = head.current_id() {
             deletes.contains(id.revision(), self.items.now())
         } else {
-            let address = manifest_address(commit.bucket, commit.name);
+            let address = manifest_address(commit.path);
             Box::pin(self.recent_delete_of(&address, found, deletes)).await?.is_some()
         };
         if is_deleted { Err(ObjectError::ConditionFailed(commit.condition.clone())) } else { Ok(()) }
@@ -520,7 +512,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Fails with `NoSuchUpload` if the new manifest has chunks, and their upload record no longer exists.
     async fn check_upload(&self, commit: &Commit<'_>) -> Result<(), StoreError<I>> {
         let Some(upload) = commit.new.and_then(Manifest::upload) else { return Ok(()) };
-        let record = self.read(upload_address(commit.bucket, commit.name, upload)).await?;
+        let record = self.read(upload_address(commit.path, upload)).await?;
         if record.versions.is_empty() { Err(ObjectError::NoSuchUpload) } else { Ok(()) }
     }
 
@@ -528,7 +520,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// written. No version other than `id` can reference them.
     pub(super) async fn release_chunks(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         manifest: &Manifest,
         id: VersionId,
     ) -> Result<(), StoreError<I>> {
@@ -538,7 +530,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             ManifestContent::Multipart { upload, .. } if has_bug(VersionBug::KeepUploadOfDeleted) => (upload, 0),
             ManifestContent::Multipart { upload, .. } => {
                 // The completion may have left its upload record, which would allow a second completion.
-                self.delete_register(upload_address(bucket, name, upload)).await?;
+                self.delete_register(upload_address(path, upload)).await?;
                 (upload, 0)
             }
         };
@@ -546,8 +538,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let multipart = manifest.is_multipart();
         let created = self.items.start_time().as_millis();
         let versions = VersionSearch::Only(id);
-        let record = GcRecord { name: name.to_string(), upload, versions, cause, chunks, multipart, created };
-        self.schedule_gc(bucket, &record, record.first_due(&self.grace)).await
+        let record = GcRecord { name: path.name.to_string(), upload, versions, cause, chunks, multipart, created };
+        self.schedule_gc(path.bucket, &record, record.first_due(&self.grace)).await
     }
 }
 

@@ -14,7 +14,7 @@ use super::error::ObjectError;
 use super::gc_record::{GcCause, GcGracePeriods, GcRecord, VersionSearch, gc_record_address};
 use super::manifest::{Manifest, ManifestContent, PartList};
 use super::multipart::upload_range;
-use super::names::{BucketName, ObjectName};
+use super::names::{BucketName, ObjectName, ObjectPath};
 use super::read::manifest_address;
 use super::store::{CasResult, ObjectStore, StoreError, if_unchanged, with_sort_key};
 use super::upload::{FIRST_PART, Upload, part_address, part_list_address, parts_table_address, upload_address};
@@ -198,13 +198,14 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     async fn decide_replaced(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<GcAction, StoreError<I>> {
         let name = ObjectName::new(&gc_record.name)?;
-        let address = manifest_address(bucket, &name);
+        let path = ObjectPath::new(bucket, &name);
+        let address = manifest_address(path);
         let found = self.read(address.clone()).await?;
         let head = Head::of(&found)?;
         if has_bug(VersionBug::CollectByHeadOnly) && !head.versions().any(|kept| kept.references(gc_record.upload)) {
             return Ok(GcAction::Collect);
         }
-        if self.find_reference((bucket, &name), head, gc_record.upload, gc_record.versions).await?.is_none() {
+        if self.find_reference(path, head, gc_record.upload, gc_record.versions).await?.is_none() {
             return Ok(GcAction::Collect);
         }
         if has_bug(VersionBug::CollectWithoutFence) {
@@ -221,7 +222,8 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     async fn decide_abandoned(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<GcAction, StoreError<I>> {
         let name = ObjectName::new(&gc_record.name)?;
-        let address = upload_address(bucket, &name, gc_record.upload);
+        let path = ObjectPath::new(bucket, &name);
+        let address = upload_address(path, gc_record.upload);
         let found = self.read(address.clone()).await?;
         if let Some(upload) = Upload::of(&found)? {
             // A new GC record takes the place of this one.
@@ -229,13 +231,13 @@ impl<I: RegisterStore> ObjectStore<I> {
             return Ok(GcAction::Keep);
         }
         if has_bug(VersionBug::CollectCompletedUpload)
-            && let head = Head::of(&self.read(manifest_address(bucket, &name)).await?)?
+            && let head = Head::of(&self.read(manifest_address(path)).await?)?
             && head.is_versioned
             && head.manifest().and_then(Manifest::upload) != Some(gc_record.upload)
         {
             return Ok(GcAction::Collect);
         }
-        if let Some(manifest) = self.fence_manifest((bucket, &name), gc_record.upload, gc_record.versions).await? {
+        if let Some(manifest) = self.fence_manifest(path, gc_record.upload, gc_record.versions).await? {
             return Ok(GcAction::Trim(manifest.into()));
         }
         if gc_record.multipart && !self.part_lists(gc_record.upload).await?.is_empty() {
@@ -252,11 +254,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// never will be.
     pub(super) async fn fence_manifest(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         upload: u128,
         search: VersionSearch,
     ) -> Result<Option<Manifest>, StoreError<I>> {
-        let address = manifest_address(bucket, name);
+        let address = manifest_address(path);
         let found = self.read(address.clone()).await?;
         let mut head = Head::of(&found)?;
         if !head.versions().any(|version| version.references(upload))
@@ -264,7 +266,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         {
             head = Head::of(&current)?;
         }
-        Ok(self.find_reference((bucket, name), head, upload, search).await?.and_then(|version| version.manifest))
+        Ok(self.find_reference(path, head, upload, search).await?.and_then(|version| version.manifest))
     }
 
     /// Like [`Self::bump_revision`], for a head. Its current version keeps its ID.

@@ -25,7 +25,7 @@ use quorate_protocol::types::{Address, Hlc, Instant, WallTime, WriteId};
 use quorate_protocol::wire::{Decision, GetReply, UpdateRequest};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::names::{BucketName, ObjectName};
+use super::names::ObjectPath;
 use super::read::{ObjectInfo, manifest_address};
 use super::store::{ObjectStore, StoreError, write_error};
 use crate::item_store::Attempt;
@@ -133,10 +133,10 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Ends a request that has failed before it could store an object, so that no late attempt stores it.
-    pub async fn cancel(&self, bucket: &BucketName, name: &ObjectName) -> Result<EarlierAttempt, StoreError<I>> {
-        let resolved = self.target(manifest_address(bucket, name)).resolve().await?;
+    pub async fn cancel(&self, path: ObjectPath<'_>) -> Result<EarlierAttempt, StoreError<I>> {
+        let resolved = self.target(manifest_address(path)).resolve().await?;
         let Some(revision) = resolved else { return Ok(EarlierAttempt::None) };
-        let stored = self.find_committed((bucket, name), revision).await?;
+        let stored = self.find_committed(path, revision).await?;
         Ok(stored.map_or(EarlierAttempt::Replaced, |info| EarlierAttempt::Stored(Box::new(info))))
     }
 

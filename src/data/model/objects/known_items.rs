@@ -59,13 +59,14 @@ pub fn require_known(address: &Address) -> Result<(), UnknownItem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::objects::ObjectName;
     use crate::objects::upload::upload_address;
+    use crate::objects::{ObjectName, ObjectPath};
 
     #[test]
     fn upload_is_known_even_if_its_name_is_cut_within_a_character() {
         for name in ["a".to_owned(), "\u{20ac}".repeat(341)] {
-            let address = upload_address(&BucketName::new("photos").unwrap(), &ObjectName::new(&name).unwrap(), 0);
+            let name = ObjectName::new(&name).unwrap();
+            let address = upload_address(ObjectPath::new(&BucketName::new("photos").unwrap(), &name), 0);
             assert_eq!(require_known(&address), Ok(()));
         }
     }

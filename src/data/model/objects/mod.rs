@@ -80,7 +80,7 @@ pub use manifest::{
     HEADER_BYTES_MAX, LabelError, METADATA_BYTES_MAX, ObjectDigest, ObjectLabels, ObjectSummary, PARTS_MAX,
 };
 pub use multipart::{PART_BYTES_MIN, PartSelection};
-pub use names::{BucketName, NameError, ObjectName};
+pub use names::{BucketName, NameError, ObjectName, ObjectPath};
 pub use read::{Object, ObjectInfo, manifest_address, object_at};
 pub use record::FormatError;
 pub use restore::ObjectSnapshot;

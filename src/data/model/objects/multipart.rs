@@ -27,7 +27,7 @@ use super::error::ObjectError;
 use super::extent::{Extent, OBJECT_BYTES_MAX};
 use super::gc_record::{GcCause, GcRecord, VersionSearch};
 use super::manifest::{Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX, PartList};
-use super::names::{BucketName, ObjectName};
+use super::names::{BucketName, ObjectPath};
 use super::read::{ObjectInfo, manifest_address};
 use super::record::FormatError;
 use super::store::{ObjectStore, StoreError, if_unchanged, with_sort_key};
@@ -63,42 +63,42 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Starts a multipart upload with the given [`Upload::checksum`], and returns its ID.
     pub async fn create_upload(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         labels: ObjectLabels,
         checksum: Option<ChecksumMode>,
     ) -> Result<u128, StoreError<I>> {
         labels.validate()?;
-        self.start_upload((bucket, name), labels, checksum, None).await
+        self.start_upload(path, labels, checksum, None).await
     }
 
     /// Starts a multipart upload whose labels are already validated.
     pub(super) async fn start_upload(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         labels: ObjectLabels,
         checksum: Option<ChecksumMode>,
         original: Option<Original>,
     ) -> Result<u128, StoreError<I>> {
-        let (bucket_record, _) = self.find_record(bucket).await?;
+        let (bucket_record, _) = self.find_record(path.bucket).await?;
         let id = self.items.random_id();
         let now = self.items.now().as_millis();
         let upload = Upload {
-            name: name.to_string(),
+            name: path.name.to_string(),
             id,
             created: now,
             touched: now,
             reserved: 0,
             multipart: Some(labels),
             checksum,
-            version_floor: self.read_version_floor((bucket, name), bucket_record, original).await?,
+            version_floor: self.read_version_floor(path, bucket_record, original).await?,
         };
-        self.create_register(upload_address(bucket, name, id), upload.encode()).await?;
+        self.create_register(upload_address(path, id), upload.encode()).await?;
         Ok(id)
     }
 
     /// Returns a multipart upload that is in progress, or fails with [`ObjectError::NoSuchUpload`].
-    pub async fn find_upload(&self, bucket: &BucketName, name: &ObjectName, id: u128) -> Result<Upload, StoreError<I>> {
-        let found = self.read(upload_address(bucket, name, id)).await?;
+    pub async fn find_upload(&self, path: ObjectPath<'_>, id: u128) -> Result<Upload, StoreError<I>> {
+        let found = self.read(upload_address(path, id)).await?;
         Upload::of(&found)?.filter(|upload| upload.multipart.is_some()).ok_or(ObjectError::NoSuchUpload)
     }
 
@@ -106,19 +106,21 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// [`put`](ObjectStore::put).
     pub async fn put_part<S: Into<ObjectDigest>>(
         &self,
-        (bucket, name, upload): (&BucketName, &ObjectName, u128),
+        path: ObjectPath<'_>,
+        upload: u128,
         number: u16,
         source: impl ByteSource,
         etag: impl FnOnce() -> io::Result<S> + Send,
     ) -> Result<ListedPart, StoreError<I>> {
-        let upload = self.find_upload(bucket, name, upload).await?;
-        self.add_part((bucket, name, &upload), number, source, etag).await
+        let upload = self.find_upload(path, upload).await?;
+        self.add_part(path, &upload, number, source, etag).await
     }
 
     /// Like [`Self::put_part`], for an upload that [`Self::find_upload`] has just returned.
     pub async fn add_part<S: Into<ObjectDigest>>(
         &self,
-        (bucket, name, upload): (&BucketName, &ObjectName, &Upload),
+        path: ObjectPath<'_>,
+        upload: &Upload,
         number: u16,
         source: impl ByteSource,
         etag: impl FnOnce() -> io::Result<S> + Send,
@@ -135,7 +137,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let address = part_address(upload.id, number, extent);
         self.create_register(address.clone(), record(PART_RESERVED_CHUNKS, now)).await?;
         let mut lease = UploadLease { address, extent, reserved: PART_RESERVED_CHUNKS, touched: now };
-        let upload_record = upload_address(bucket, name, upload.id);
+        let upload_record = upload_address(path, upload.id);
         let stored = async {
             let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
             // If the upload still exists now, the GC record that ends it finds this attempt with all of its chunks.
@@ -182,13 +184,8 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Lists the completed parts of a multipart upload by part number. If a part was uploaded several times, only the
     /// newest copy is listed.
-    pub async fn parts(
-        &self,
-        bucket: &BucketName,
-        name: &ObjectName,
-        upload: u128,
-    ) -> Result<Vec<ListedPart>, StoreError<I>> {
-        self.find_upload(bucket, name, upload).await?;
+    pub async fn parts(&self, path: ObjectPath<'_>, upload: u128) -> Result<Vec<ListedPart>, StoreError<I>> {
+        self.find_upload(path, upload).await?;
         let mut newest = BTreeMap::new();
         for part in self.part_attempts(upload).await?.into_iter().filter_map(completed_part) {
             let other = newest.get(&part.number).map(|other: &ListedPart| (other.modified, other.extent.id));
@@ -205,28 +202,30 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// safely if its outcome is unknown. If the condition fails, the upload stays in progress.
     pub async fn complete<S: Into<ObjectDigest>>(
         &self,
-        (bucket, name, upload): (&BucketName, &ObjectName, u128),
+        path: ObjectPath<'_>,
+        upload: u128,
         condition: &ObjectCondition,
         selected: &[PartSelection],
         digest: impl FnOnce(&[ListedPart]) -> io::Result<S> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        self.complete_as((bucket, name, upload), condition, selected, digest, None).await
+        self.complete_as(path, upload, condition, selected, digest, None).await
     }
 
     /// Completes a multipart upload. A restore passes the `original`.
     pub(super) async fn complete_as<S: Into<ObjectDigest>>(
         &self,
-        (bucket, name, upload): (&BucketName, &ObjectName, u128),
+        path: ObjectPath<'_>,
+        upload: u128,
         condition: &ObjectCondition,
         selected: &[PartSelection],
         digest: impl FnOnce(&[ListedPart]) -> io::Result<S> + Send,
         original: Option<Original>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let record = match self.find_upload(bucket, name, upload).await {
+        let record = match self.find_upload(path, upload).await {
             Err(ObjectError::NoSuchUpload) => {
                 // Parts are stored under the upload ID alone. Without this check, the errors below would reveal the
                 // size and checksums of an upload to another bucket.
-                self.find_completed((bucket, name, upload), None).await?;
+                self.find_completed(path, upload, None).await?;
                 None
             }
             found => Some(found?),
@@ -244,25 +243,25 @@ impl<I: RegisterStore> ObjectStore<I> {
         let listed = PartList { extents, checksums: part_checksums }.encode();
         let list_hash = xxh3_128(&listed);
         let content = ManifestContent::Multipart { upload, list_hash };
-        let Some(record) = record else { return self.find_completed((bucket, name, upload), Some(&etag)).await };
+        let Some(record) = record else { return self.find_completed(path, upload, Some(&etag)).await };
         let list = self.create_register(part_list_address(upload, list_hash), listed);
         let mut labels = record.multipart.clone().unwrap_or_default();
         labels.headers.extend(headers);
         let is_unconditional = *condition == ObjectCondition::None;
         let manifest = Manifest { size, etag, labels, content, is_unconditional, generation: None };
-        let commit = Commit::new((bucket, name), condition, Some(&manifest), original);
+        let commit = Commit::new(path, condition, Some(&manifest), original);
         let result = self.commit_after(list, None, commit).await;
-        let keep = result.as_ref().ok().map(|committed| self.keep_bucket((bucket, name), *committed));
+        let keep = result.as_ref().ok().map(|committed| self.keep_bucket(path, *committed));
         let info = match result {
             Ok(Committed { outcome, version, .. }) => {
-                ObjectInfo::new(name, version, manifest, outcome.modified(self.items.now()))
+                ObjectInfo::new(path.name, version, manifest, outcome.modified(self.items.now()))
             }
-            Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), Some(&manifest.etag)).await?,
+            Err(ObjectError::NoSuchUpload) => self.find_completed(path, upload, Some(&manifest.etag)).await?,
             Err(error) => return Err(error),
         };
         // Even if `attempts` are all selected, another may have begun since they were listed. The object is stored, so
         // ignore a failure: object GC abandons a leftover upload record in the same way.
-        let abandon = self.abandon_if(bucket, &record, upload_address(bucket, name, upload), Condition::Present);
+        let abandon = self.abandon_if(path.bucket, &record, upload_address(path, upload), Condition::Present);
         let (_, kept) = join(abandon, OptionFuture::from(keep)).await;
         kept.transpose().map(|_| info)
     }
@@ -270,32 +269,33 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the object if this upload was already completed, and has `etag` if one is given.
     async fn find_completed(
         &self,
-        (bucket, name, upload): (&BucketName, &ObjectName, u128),
+        path: ObjectPath<'_>,
+        upload: u128,
         etag: Option<&str>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
+        let head = Head::of(&self.read(manifest_address(path)).await?)?;
         let is_versioned = head.is_versioned;
         let in_head = head.versions().find(|version| version.references(upload)).cloned();
         let version = match in_head {
             // An upload without a part list was never completed, so an invented ID causes no search of the rows.
             None if is_versioned && !self.part_lists(upload).await?.is_empty() => {
-                self.find_reference((bucket, name), head, upload, VersionSearch::Since(VersionId::NULL)).await?
+                self.find_reference(path, head, upload, VersionSearch::Since(VersionId::NULL)).await?
             }
             version => version,
         };
-        let info = version.and_then(|version| ObjectInfo::of(name, version, is_versioned));
+        let info = version.and_then(|version| ObjectInfo::of(path.name, version, is_versioned));
         info.filter(|info| etag.is_none_or(|etag| info.etag == etag)).ok_or(ObjectError::NoSuchUpload)
     }
 
     /// Aborts a multipart upload. Fails with `NoSuchUpload` if a concurrent completion came first.
-    pub async fn abort(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<(), StoreError<I>> {
-        let address = upload_address(bucket, name, upload);
+    pub async fn abort(&self, path: ObjectPath<'_>, upload: u128) -> Result<(), StoreError<I>> {
+        let address = upload_address(path, upload);
         let found = self.read(address.clone()).await?;
         let upload = Upload::of(&found)?.filter(|upload| upload.multipart.is_some());
         let upload = upload.ok_or(ObjectError::NoSuchUpload)?;
-        self.abandon(bucket, &upload, address, &found).await?;
+        self.abandon(path.bucket, &upload, address, &found).await?;
         // The upload is aborted even if the fence fails. Object GC repeats it.
-        match self.fence_manifest((bucket, name), upload.id, VersionSearch::Since(upload.version_floor)).await {
+        match self.fence_manifest(path, upload.id, VersionSearch::Since(upload.version_floor)).await {
             Ok(Some(_)) => Err(ObjectError::NoSuchUpload),
             Ok(None) | Err(_) => Ok(()),
         }
@@ -337,15 +337,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Deletes the record of a multipart upload that has become a version, if its completion has left one.
-    pub(super) async fn end_upload(
-        &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        upload: u128,
-    ) -> Result<(), StoreError<I>> {
-        let address = upload_address(bucket, name, upload);
+    pub(super) async fn end_upload(&self, path: ObjectPath<'_>, upload: u128) -> Result<(), StoreError<I>> {
+        let address = upload_address(path, upload);
         match Upload::of(&self.read(address.clone()).await?) {
             Ok(None) => Ok(()),
-            Ok(Some(upload)) => self.abandon_if(bucket, &upload, address, Condition::Present).await,
+            Ok(Some(upload)) => self.abandon_if(path.bucket, &upload, address, Condition::Present).await,
             Err(_) => self.delete_register(address).await,
         }
     }

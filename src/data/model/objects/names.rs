@@ -38,6 +38,23 @@ pub struct BucketName(String);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectName(String);
 
+/// The bucket and the name that together identify an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ObjectPath<'a> {
+    /// The bucket that holds the object.
+    pub bucket: &'a BucketName,
+    /// The name of the object within that bucket.
+    pub name: &'a ObjectName,
+}
+
+impl<'a> ObjectPath<'a> {
+    /// Returns the path of the object `name` in `bucket`.
+    #[must_use]
+    pub const fn new(bucket: &'a BucketName, name: &'a ObjectName) -> Self {
+        Self { bucket, name }
+    }
+}
+
 impl BucketName {
     /// Validates a bucket name.
     ///

@@ -17,7 +17,7 @@ use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, ChunkSlice, Extent, chunk_address, slices};
 use super::gc_record::VersionSearch;
 use super::manifest::{Manifest, ManifestContent, ObjectLabels, PartList};
-use super::names::{BucketName, ObjectName};
+use super::names::{BucketName, ObjectName, ObjectPath};
 use super::read_lease::CHECKS_PER_GRACE_PERIOD;
 use super::restore::ObjectSnapshot;
 use super::store::{ObjectStore, StoreError};
@@ -72,8 +72,9 @@ enum ObjectData {
 
 /// Returns the address of the item that stores an object's metadata and the location of its bytes.
 #[must_use]
-pub fn manifest_address(bucket: &BucketName, name: &ObjectName) -> Address {
-    Address::new(OBJECTS_TABLE.into(), bucket.to_key(), name.to_sort_key()).expect("both names are already validated")
+pub fn manifest_address(path: ObjectPath<'_>) -> Address {
+    Address::new(OBJECTS_TABLE.into(), path.bucket.to_key(), path.name.to_sort_key())
+        .expect("both names are already validated")
 }
 
 /// Returns the bucket and name of the object whose manifest is at `address`, or `None` for any other item.
@@ -102,32 +103,28 @@ impl ObjectInfo {
 
 impl<I: RegisterStore> ObjectStore<I> {
     /// Opens the current version of an object for reading. Fails if the bucket or the object does not exist.
-    pub async fn open(&self, bucket: &BucketName, name: &ObjectName) -> Result<Object<I>, StoreError<I>> {
-        self.open_version((bucket, name), None).await
+    pub async fn open(&self, path: ObjectPath<'_>) -> Result<Object<I>, StoreError<I>> {
+        self.open_version(path, None).await
     }
 
     /// Opens the version `id` of an object for reading, or else the current one.
-    pub async fn open_version(
-        &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        id: Option<VersionId>,
-    ) -> Result<Object<I>, StoreError<I>> {
+    pub async fn open_version(&self, path: ObjectPath<'_>, id: Option<VersionId>) -> Result<Object<I>, StoreError<I>> {
         if has_bug(VersionBug::RowBeforeHead)
             && let Some(id) = id
-            && self.find_version((bucket, name), &Head::default(), id).await?.is_none()
-            && Head::of(&self.read(manifest_address(bucket, name)).await?)?.versions().all(|version| version.id != id)
+            && self.find_version(path, &Head::default(), id).await?.is_none()
+            && Head::of(&self.read(manifest_address(path)).await?)?.versions().all(|version| version.id != id)
         {
-            return Err(ObjectError::NoSuchVersion(name.clone(), id));
+            return Err(ObjectError::NoSuchVersion(path.name.clone(), id));
         }
         loop {
-            let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
+            let head = Head::of(&self.read(manifest_address(path)).await?)?;
             let is_versioned = head.is_versioned;
             let version = match id {
-                Some(id) => self.find_version((bucket, name), &head, id).await?,
+                Some(id) => self.find_version(path, &head, id).await?,
                 None => head.current,
             };
-            let Some(version) = version else { return Err(self.missing_version((bucket, name), id).await) };
-            match self.open_found((bucket, name), version).await {
+            let Some(version) = version else { return Err(self.missing_version(path, id).await) };
+            match self.open_found(path, version).await {
                 Err(ObjectError::Replaced) => {}
                 Ok(mut object) if !is_versioned => {
                     object.info.version = None;
@@ -139,15 +136,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Returns the error for an object that lacks the version `id`, or else has none.
-    pub(super) async fn missing_version(
-        &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        id: Option<VersionId>,
-    ) -> StoreError<I> {
-        match (self.find_bucket(bucket).await, id) {
+    pub(super) async fn missing_version(&self, path: ObjectPath<'_>, id: Option<VersionId>) -> StoreError<I> {
+        match (self.find_bucket(path.bucket).await, id) {
             (Err(error), _) => error,
-            (Ok(_), Some(id)) => ObjectError::NoSuchVersion(name.clone(), id),
-            (Ok(_), None) => ObjectError::NoSuchObject(bucket.clone(), name.clone()),
+            (Ok(_), Some(id)) => ObjectError::NoSuchVersion(path.name.clone(), id),
+            (Ok(_), None) => ObjectError::NoSuchObject(path.bucket.clone(), path.name.clone()),
         }
     }
 
@@ -155,7 +148,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// [`ObjectError::Replaced`] if it has been collected.
     pub async fn open_found(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         ObjectVersion { id, write_time, manifest }: ObjectVersion,
     ) -> Result<Object<I>, StoreError<I>> {
         let manifest = manifest.ok_or(ObjectError::DeleteMarker { id, modified: write_time.wall_time() })?;
@@ -168,7 +161,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             ManifestContent::Multipart { upload, list_hash } => {
                 let list = self.read(part_list_address(upload, list_hash)).await?;
                 let Some(list) = list.versions.first() else {
-                    if self.is_referenced((bucket, name), Some(id), upload).await? {
+                    if self.is_referenced(path, Some(id), upload).await? {
                         return Err(ObjectError::Incomplete { found: 0, expected: 1 });
                     }
                     return Err(ObjectError::Replaced);
@@ -180,10 +173,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         Ok(Object {
             objects: self.clone(),
-            bucket: bucket.clone(),
-            name: name.clone(),
+            bucket: path.bucket.clone(),
+            name: path.name.clone(),
             generation: manifest.generation,
-            info: ObjectInfo::new(name, Some(id), manifest, write_time.wall_time()),
+            info: ObjectInfo::new(path.name, Some(id), manifest, write_time.wall_time()),
             write_time,
             data,
             checked_at: self.items.now(),
@@ -193,13 +186,13 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns whether the version with this [`ObjectInfo::version`] still uses the chunks that `upload` wrote.
     async fn is_referenced(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         id: Option<VersionId>,
         upload: u128,
     ) -> Result<bool, StoreError<I>> {
-        let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
+        let head = Head::of(&self.read(manifest_address(path)).await?)?;
         let search = VersionSearch::Only(id.unwrap_or(VersionId::NULL));
-        Ok(self.find_reference((bucket, name), head, upload, search).await?.is_some())
+        Ok(self.find_reference(path, head, upload, search).await?.is_some())
     }
 
     /// Reads a slice of a chunk. If the chunk is missing or has the wrong length, the inner `Err` holds the length
@@ -306,6 +299,10 @@ impl<I: RegisterStore> Object<I> {
         slices(parts.extents.iter().copied(), range).next()
     }
 
+    const fn path(&self) -> ObjectPath<'_> {
+        ObjectPath::new(&self.bucket, &self.name)
+    }
+
     /// Renews the read lease if a check is due and finds that this version was replaced or deleted.
     pub async fn retain_chunks(&mut self) {
         let ObjectData::Extents { upload, .. } = self.data else { return };
@@ -314,8 +311,7 @@ impl<I: RegisterStore> Object<I> {
             return;
         }
         // A failure must not end a download whose chunks are still readable. The next check tries again.
-        if matches!(self.objects.is_referenced((&self.bucket, &self.name), self.info.version, upload).await, Ok(false))
-        {
+        if matches!(self.objects.is_referenced(self.path(), self.info.version, upload).await, Ok(false)) {
             drop(self.objects.renew_read_lease(upload).await);
         }
         self.checked_at = self.objects.items.now();
@@ -354,7 +350,7 @@ impl<I: RegisterStore> Object<I> {
         };
         match self.data {
             ObjectData::Extents { upload, .. }
-                if !self.objects.is_referenced((&self.bucket, &self.name), self.info.version, upload).await? =>
+                if !self.objects.is_referenced(self.path(), self.info.version, upload).await? =>
             {
                 Err(ObjectError::Replaced)
             }

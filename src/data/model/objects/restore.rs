@@ -28,7 +28,7 @@ use super::commit::{Commit, ObjectCondition, Original};
 use super::error::ObjectError;
 use super::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX};
 use super::multipart::{PART_BYTES_MIN, PartSelection};
-use super::names::{BucketName, ObjectName};
+use super::names::ObjectPath;
 use super::store::{ObjectStore, StoreError, if_unchanged, write_error};
 use super::tags::{TAG_BYTES_MAX, validate_tags};
 use super::upload::upload_address;
@@ -107,7 +107,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// if that condition holds for the object.
     pub async fn restore_object(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         id: Option<VersionId>,
         condition: &ObjectCondition,
         snapshot: &ObjectSnapshot,
@@ -120,16 +120,16 @@ impl<I: RegisterStore> ObjectStore<I> {
         if snapshot.part_sizes.is_empty() {
             let source = source.take(snapshot.size);
             let etag = || Ok(snapshot.etag.clone());
-            return self.put_as((bucket, name), condition, labels, source, etag, original).await.map(drop);
+            return self.put_as(path, condition, labels, source, etag, original).await.map(drop);
         }
-        let upload = self.start_upload((bucket, name), labels, None, original).await?;
-        let restored = self.restore_parts((bucket, name, upload), condition, snapshot, source, original).await;
+        let upload = self.start_upload(path, labels, None, original).await?;
+        let restored = self.restore_parts(path, upload, condition, snapshot, source, original).await;
         // An abort would fence the manifest while the cluster is failing, and might not get to record that tombstone.
         // If this fails too, object GC abandons the idle upload.
         if restored.is_err()
-            && let Ok(record) = self.find_upload(bucket, name, upload).await
+            && let Ok(record) = self.find_upload(path, upload).await
         {
-            drop(self.abandon_if(bucket, &record, upload_address(bucket, name, upload), Condition::Present).await);
+            drop(self.abandon_if(path.bucket, &record, upload_address(path, upload), Condition::Present).await);
         }
         restored
     }
@@ -137,7 +137,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Like [`Self::restore_object`] with an ID, for a delete marker.
     pub async fn restore_marker(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         id: VersionId,
         condition: &ObjectCondition,
         write_time: Hlc,
@@ -145,10 +145,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         if write_time == Hlc::ZERO {
             return Err(ObjectError::InvalidSnapshot("its write time is zero"));
         }
-        let (record, _) = self.find_record(bucket).await?;
-        let commit = Commit::new((bucket, name), condition, None, Some(Original { write_time, id: Some(id) }));
+        let (record, _) = self.find_record(path.bucket).await?;
+        let commit = Commit::new(path, condition, None, Some(Original { write_time, id: Some(id) }));
         let committed = self.commit(commit.with_record(record)).await?;
-        self.keep_bucket((bucket, name), committed).await
+        self.keep_bucket(path, committed).await
     }
 
     /// Returns the revision of the delete if a manifest, a bucket record or a bucket configuration is absent, and has
@@ -208,7 +208,8 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     async fn restore_parts(
         &self,
-        upload: (&BucketName, &ObjectName, u128),
+        path: ObjectPath<'_>,
+        upload: u128,
         condition: &ObjectCondition,
         snapshot: &ObjectSnapshot,
         mut source: SizedSource<impl ByteSource>,
@@ -216,11 +217,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<(), StoreError<I>> {
         let mut selected = Vec::new();
         for (number, size) in (1..).zip(&snapshot.part_sizes) {
-            let part = self.put_part(upload, number, source.take(*size), || Ok(PART_ETAG.to_owned())).await?;
+            let part = self.put_part(path, upload, number, source.take(*size), || Ok(PART_ETAG.to_owned())).await?;
             selected.push(PartSelection { number, etag: Some(part.etag) });
         }
         let digest = ObjectDigest { part_checksums: snapshot.part_checksums.clone(), ..snapshot.etag.clone().into() };
-        self.complete_as(upload, condition, &selected, |_| Ok(digest), original).await.map(drop)
+        self.complete_as(path, upload, condition, &selected, |_| Ok(digest), original).await.map(drop)
     }
 }
 

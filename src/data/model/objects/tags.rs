@@ -13,7 +13,7 @@ use quorate_protocol::wire::WritePurpose;
 use super::error::ObjectError;
 use super::invocation::TargetWrite;
 use super::manifest::LabelError;
-use super::names::{BucketName, ObjectName};
+use super::names::ObjectPath;
 use super::read::manifest_address;
 use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of};
 use super::versions::head::Head;
@@ -83,12 +83,12 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// versioned object would show the difference, so the tags go to the version that is current at the write.
     pub async fn set_tags(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         id: Option<VersionId>,
         tags: BTreeMap<String, String>,
     ) -> Result<Option<VersionId>, StoreError<I>> {
         validate_tags(&tags).map_err(LabelError::Tags)?;
-        let address = manifest_address(bucket, name);
+        let address = manifest_address(path);
         let store = self.with_purpose(if tags.is_empty() { WritePurpose::FreeSpace } else { WritePurpose::Store });
         let mut target = store.target(address.clone());
         let mut found = self.read(address.clone()).await?;
@@ -102,7 +102,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         for _ in 0..CAS_ATTEMPTS_MAX {
             let mut head = Head::of(&found)?;
             let mut version = match id {
-                Some(id) => self.find_version((bucket, name), &head, id).await?,
+                Some(id) => self.find_version(path, &head, id).await?,
                 None => head.current.clone(),
             };
             let is_superseded = *first_seen.get_or_insert_with(|| version.clone()) != version && !head.is_versioned;
@@ -112,7 +112,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                     (None, Some(marker)) => {
                         Err(ObjectError::DeleteMarker { id: marker.id, modified: marker.write_time.wall_time() })
                     }
-                    (None, None) => Err(self.missing_version((bucket, name), id).await),
+                    (None, None) => Err(self.missing_version(path, id).await),
                 };
             };
             let tagged = head.is_versioned.then_some(*found_id);
@@ -121,7 +121,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             manifest.labels.tags.clone_from(&tags);
             let revision = revision_of(&found)?;
-            if head.current_id() != Some(*found_id) && !store.settle((bucket, name), &head, revision).await? {
+            if head.current_id() != Some(*found_id) && !store.settle(path, &head, revision).await? {
                 found = self.read(address.clone()).await?;
                 continue;
             }

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::extent::Extent;
 use super::manifest::{ObjectLabels, PARTS_MAX};
-use super::names::{BucketName, ObjectName};
+use super::names::{BucketName, ObjectPath};
 use super::record::{self, FormatError};
 use super::versions::VersionId;
 use super::write::RESERVED_MAX;
@@ -136,9 +136,9 @@ pub(super) fn upload_key_prefix(prefix: &str) -> Vec<u8> {
 }
 
 /// Returns the address of the item that tracks an object upload in progress.
-pub(super) fn upload_address(bucket: &BucketName, name: &ObjectName, id: u128) -> Address {
-    let sort = [upload_key_prefix(name.as_str()).as_slice(), &[ZERO], &id.to_be_bytes()].concat();
-    Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort.into())
+pub(super) fn upload_address(path: ObjectPath<'_>, id: u128) -> Address {
+    let sort = [upload_key_prefix(path.name.as_str()).as_slice(), &[ZERO], &id.to_be_bytes()].concat();
+    Address::new(OBJECTS_TABLE.into(), path.bucket.to_key(), sort.into())
         .expect("the name was truncated to fit the sort key")
 }
 
@@ -205,11 +205,14 @@ impl PartRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::names::ObjectName;
 
     #[test]
     fn upload_records_sort_by_name_and_before_manifests() {
         let bucket = BucketName::new("photos").unwrap();
-        let sort_key = |name: &str, id| upload_address(&bucket, &ObjectName::new(name).unwrap(), id).sort().clone();
+        let sort_key = |name: &str, id| {
+            upload_address(ObjectPath::new(&bucket, &ObjectName::new(name).unwrap()), id).sort().clone()
+        };
         let long = "x".repeat(SORT_KEY_BYTES_MAX);
         assert!(sort_key("a", u128::MAX) < sort_key("a!", 0), "the shorter name sorts first, regardless of ID");
         assert!(sort_key("a!", 9) < sort_key(&long, 1) && sort_key(&long, 1) < sort_key(&long, 2));

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_protocol::wire::{RANGE_ITEMS_MAX, RangeRequest};
 
-use super::names::{BucketName, ObjectName};
+use super::names::{BucketName, ObjectName, ObjectPath};
 use super::store::{ObjectStore, StoreError, with_sort_key};
 use super::upload::{ChecksumMode, Upload, first_manifest_address, upload_address, upload_key_prefix};
 use crate::registers::RegisterStore;
@@ -61,7 +61,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let UploadListOptions { prefix, delimiter, after_name, after_upload, limit } = options;
         let mut after = (after_name.to_owned(), Some((u64::MAX, u128::MAX)));
         if let (Ok(name), Some(id)) = (ObjectName::new(after_name), after_upload) {
-            let found = self.read(upload_address(bucket, &name, id)).await?;
+            let found = self.read(upload_address(ObjectPath::new(bucket, &name), id)).await?;
             after.1 = Upload::of(&found)?.map(|upload| (upload.created, id));
         }
         // UTF-8 never contains 0xFF, and a zero byte follows the name.

@@ -32,7 +32,7 @@ use super::commit::{Commit, CommitOutcome, Committed, ObjectCondition, Original}
 use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, chunk_address};
 use super::manifest::{DIGEST_BYTES_MAX, INLINE_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels};
-use super::names::{BucketName, ObjectName};
+use super::names::ObjectPath;
 use super::read::{ObjectInfo, manifest_address};
 use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, upload_address};
@@ -99,27 +99,27 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// does not match what the sender declared, in which case the existing object is unchanged.
     pub async fn put<S: Into<ObjectDigest>>(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         condition: &ObjectCondition,
         labels: ObjectLabels,
         source: impl ByteSource,
         digest: impl FnOnce() -> io::Result<S> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
         labels.validate()?;
-        self.put_as((bucket, name), condition, labels, source, digest, None).await
+        self.put_as(path, condition, labels, source, digest, None).await
     }
 
     /// Stores an object whose labels are already validated. A restore passes the `original`.
     pub(super) async fn put_as<S: Into<ObjectDigest>>(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         condition: &ObjectCondition,
         mut labels: ObjectLabels,
         source: impl ByteSource,
         digest: impl FnOnce() -> io::Result<S> + Send,
         original: Option<Original>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let (bucket_record, generation) = self.find_record(bucket).await?;
+        let (bucket_record, generation) = self.find_record(path.bucket).await?;
         let generation = Some(generation);
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
@@ -133,10 +133,10 @@ impl<I: RegisterStore> ObjectStore<I> {
                 let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
                 labels.headers.extend(headers);
                 let manifest = Manifest { etag, labels, ..manifest };
-                let commit = Commit::new((bucket, name), condition, Some(&manifest), original);
+                let commit = Commit::new(path, condition, Some(&manifest), original);
                 let committed = self.commit(commit.with_record(bucket_record)).await?;
-                self.keep_bucket((bucket, name), committed).await?;
-                return self.committed_info((bucket, name), manifest, committed).await;
+                self.keep_bucket(path, committed).await?;
+                return self.committed_info(path, manifest, committed).await;
             }
         }
         let id = self.items.random_id();
@@ -146,10 +146,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         // A small put learns the floor from its early read, and is not delayed to get it into its record.
         let version_floor = match has_ended {
             true => VersionId::NULL,
-            false => self.read_version_floor((bucket, name), bucket_record, original).await?,
+            false => self.read_version_floor(path, bucket_record, original).await?,
         };
         let mut upload = Upload {
-            name: name.to_string(),
+            name: path.name.to_string(),
             id,
             created: now,
             touched: now,
@@ -158,8 +158,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             checksum: None,
             version_floor,
         };
-        let address = upload_address(bucket, name, id);
-        let early_read = OptionFuture::from(has_ended.then(|| self.read(manifest_address(bucket, name))));
+        let address = upload_address(path, id);
+        let early_read = OptionFuture::from(has_ended.then(|| self.read(manifest_address(path))));
         let (recorded, known) = join(self.create_register(address.clone(), upload.encode()), early_read).await;
         recorded?;
         if let Some(Ok(found)) = &known {
@@ -174,7 +174,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             labels.headers.extend(headers);
             let content = ManifestContent::Extent(id);
             let manifest = Manifest { size, etag, labels, content, is_unconditional, generation };
-            let commit = Commit::new((bucket, name), condition, Some(&manifest), original).with_record(bucket_record);
+            let commit = Commit::new(path, condition, Some(&manifest), original).with_record(bucket_record);
             match self.commit_after(writes.finish(), known, commit).await {
                 Err(error @ (ObjectError::Store(_) | ObjectError::UndecodableHead(_))) => Err(error),
                 outcome => Ok((manifest, outcome)),
@@ -184,7 +184,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             Ok(committed) => committed,
             Err(error) => {
                 let upload = Upload { reserved: lease.reserved, ..upload.clone() };
-                self.clean_up(self.abandon_if(bucket, &upload, lease.address, Condition::Present)).await;
+                self.clean_up(self.abandon_if(path.bucket, &upload, lease.address, Condition::Present)).await;
                 return Err(error);
             }
         };
@@ -193,11 +193,11 @@ impl<I: RegisterStore> ObjectStore<I> {
             Ok(Committed { outcome: CommitOutcome::Written(_), .. }) => true,
             // This attempt may be the one that was applied.
             Ok(Committed { outcome: CommitOutcome::WrittenEarlier(_), version: Some(id), .. }) => {
-                self.release_chunks((bucket, name), &manifest, id).await.is_ok()
+                self.release_chunks(path, &manifest, id).await.is_ok()
             }
             // No version other than `null` can reference the upload.
             Ok(_) | Err(ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..) | ObjectError::Contended) => {
-                self.release_chunks((bucket, name), &manifest, VersionId::NULL).await.is_ok()
+                self.release_chunks(path, &manifest, VersionId::NULL).await.is_ok()
             }
             Err(ObjectError::NoSuchUpload) => return Err(ObjectError::UploadAbandoned),
             Err(_) => false,
@@ -205,23 +205,23 @@ impl<I: RegisterStore> ObjectStore<I> {
         let store = self.clone();
         let delete_record = async move { drop(store.delete_register(lease.address).await) };
         let delete_record = OptionFuture::from(is_finished.then(|| self.items.run_cleanup(delete_record)));
-        let keep = outcome.as_ref().ok().map(|committed| self.keep_bucket((bucket, name), *committed));
+        let keep = outcome.as_ref().ok().map(|committed| self.keep_bucket(path, *committed));
         let (_, kept) = join(delete_record, OptionFuture::from(keep)).await;
         kept.transpose()?;
-        self.committed_info((bucket, name), manifest, outcome?).await
+        self.committed_info(path, manifest, outcome?).await
     }
 
     /// Returns the [`Upload::version_floor`] of a new upload.
     pub(super) async fn read_version_floor(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         bucket_record: BucketRecord,
         original: Option<Original>,
     ) -> Result<VersionId, StoreError<I>> {
         if bucket_record.versioning == Versioning::Disabled {
             return Ok(VersionId::NULL);
         }
-        let found = self.read(manifest_address(bucket, name)).await?;
+        let found = self.read(manifest_address(path)).await?;
         Ok(self.version_floor_of(&found, original))
     }
 
@@ -248,25 +248,25 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// manifest takes precedence for as long as it exists.
     async fn committed_info(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         manifest: Manifest,
         Committed { outcome, mut version, .. }: Committed,
     ) -> Result<ObjectInfo, StoreError<I>> {
         // Only this attempt knows its reserved ID, and the time of the version depends on its position.
         if let Some(id) = self.reservation.as_deref().and_then(Reservation::finish)
-            && let Some(found) = self.read_version((bucket, name), Some(id)).await?
-            && let Some(info) = ObjectInfo::of(name, found, true)
+            && let Some(found) = self.read_version(path, Some(id)).await?
+            && let Some(info) = ObjectInfo::of(path.name, found, true)
         {
             return Ok(info);
         }
         if let CommitOutcome::WrittenEarlier(revision) = outcome {
-            if let Some(info) = self.find_committed((bucket, name), revision).await? {
+            if let Some(info) = self.find_committed(path, revision).await? {
                 return Ok(info);
             }
             // The attempt that was applied may have reserved an ID.
             version = version.filter(|_| self.reservation.is_none());
         }
-        Ok(ObjectInfo::new(name, version, manifest, outcome.modified(self.items.now())))
+        Ok(ObjectInfo::new(path.name, version, manifest, outcome.modified(self.items.now())))
     }
 
     /// Sends the bytes of an object or uploaded part as consecutive chunks, renewing `lease` as needed. Returns their

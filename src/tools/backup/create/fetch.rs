@@ -6,7 +6,7 @@ use std::hash::Hash as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{Address, Value, Versions};
 use quorate_dynamodb::CommittedTransactions;
-use quorate_model::objects::object_at;
+use quorate_model::objects::{ObjectPath, object_at};
 use quorate_protocol::types::TableOwner;
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, PIN_READ_KEYS_MAX};
@@ -159,7 +159,8 @@ impl Fetcher<'_> {
             let fetched = if let Some(reply) = reply {
                 Ok(Ok(pending.with_reply(reply, &source.transactions)).into())
             } else if let Some((bucket, name)) = object_at(&pending.address) {
-                Box::pin(ObjectFetcher { source, uploader, pending, object: (&bucket, &name) }.fetch()).await
+                Box::pin(ObjectFetcher { source, uploader, pending, object: ObjectPath::new(&bucket, &name) }.fetch())
+                    .await
             } else {
                 let read = async |source: &Source<'_>| {
                     Ok(pending.with_reply(source.read(pending).await?, &source.transactions))

@@ -9,7 +9,7 @@ use std::pin::pin;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::ClientItemStore;
-use quorate_model::objects::{BucketName, Object, ObjectError, ObjectName, ObjectVersion, VersionId};
+use quorate_model::objects::{Object, ObjectError, ObjectPath, ObjectVersion, VersionId};
 use quorate_protocol::version::Version;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -58,7 +58,7 @@ pub(super) struct ObjectFetcher<'a> {
     pub(super) source: &'a Source<'a>,
     pub(super) uploader: &'a Uploader<'a>,
     pub(super) pending: &'a PendingEntry,
-    pub(super) object: (&'a BucketName, &'a ObjectName),
+    pub(super) object: ObjectPath<'a>,
 }
 
 fn hash_of(version: &ObjectVersion) -> [u8; 8] {

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_client::{ScanEntry, ScanOrder};
-use quorate_model::objects::{BucketName, object_at, parse_row_key, require_known, rows_without_head};
+use quorate_model::objects::{BucketName, ObjectPath, object_at, parse_row_key, require_known, rows_without_head};
 use quorate_protocol::types::{Address, BackupRule, ConflictPolicy, PartitionId, TableClass, VERSIONS_TABLE};
 use tokio::time::Instant;
 
@@ -335,7 +335,7 @@ impl PartitionBackup<'_> {
             }
             self.fill_window(&pending.address, &mut pending.older).await?;
             self.checkpoint_if_due().await?;
-            let object = (&bucket, &name);
+            let object = ObjectPath::new(&bucket, &name);
             let fetcher = ObjectFetcher { source: self.source, uploader: &self.uploader, pending, object };
             page = fetcher.fetch_page(&head, below, BATCH_BYTES).await?;
         }

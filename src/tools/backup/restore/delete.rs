@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::hash::Hash as _;
 
 use quorate_client::{RegisterOutcome, RestoreRun};
-use quorate_model::objects::{ObjectCondition, ObjectError, object_at};
+use quorate_model::objects::{ObjectCondition, ObjectError, ObjectPath, object_at};
 use quorate_protocol::types::Address;
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -63,7 +63,7 @@ impl RestorePlan<'_> {
         let delete = async || {
             match object_at(address) {
                 Some((bucket, name)) => {
-                    match client.objects().delete(&bucket, &name, &ObjectCondition::Present).await {
+                    match client.objects().delete(ObjectPath::new(&bucket, &name), &ObjectCondition::Present).await {
                         Err(ObjectError::NoSuchObject(..)) => return Ok(()),
                         deleted => drop(deleted?),
                     }

@@ -20,8 +20,8 @@ use futures_util::future::OptionFuture;
 use futures_util::stream;
 use quorate_client::ClientItemStore;
 use quorate_model::objects::{
-    BucketName, CHUNK_BYTES, ObjectCondition, ObjectError, ObjectName, ObjectSnapshot, ObjectStore, ObjectVersion,
-    VersionId, Versioning, object_at,
+    BucketName, CHUNK_BYTES, ObjectCondition, ObjectError, ObjectName, ObjectPath, ObjectSnapshot, ObjectStore,
+    ObjectVersion, VersionId, Versioning, object_at,
 };
 use quorate_protocol::types::Hlc;
 use tokio::sync::mpsc;
@@ -141,8 +141,8 @@ impl<'a> ObjectWriter<'a> {
         })
     }
 
-    const fn object(&self) -> (&BucketName, &ObjectName) {
-        (&self.bucket, &self.name)
+    const fn object(&self) -> ObjectPath<'_> {
+        ObjectPath::new(&self.bucket, &self.name)
     }
 
     async fn retry(&self, attempt: impl AsyncFnMut() -> Result<EntryOutcome>) -> Result<EntryOutcome> {
@@ -173,7 +173,7 @@ impl<'a> ObjectWriter<'a> {
         // `Replace` writes an object even if it looks unchanged, because the cluster may have lost its chunks.
         if may_exist && self.existing != ExistingPolicy::Replace {
             let snapshot = ObjectSnapshot { write_time: self.write_time, ..saved.clone() };
-            match self.objects.open(&self.bucket, &self.name).await {
+            match self.objects.open(self.object()).await {
                 Ok(found) if found.snapshot() == snapshot => return Ok(EntryOutcome::Unchanged),
                 Ok(_) if !self.existing.replaces() => return Ok(EntryOutcome::Skipped),
                 Ok(_)
@@ -220,7 +220,7 @@ impl<'a> ObjectWriter<'a> {
         let mut has_added = self.writer.plan.has_substitute_markers.lock().await;
         if self.objects.read_version(self.object(), None).await?.is_none() {
             *has_added = true;
-            match self.objects.delete(&self.bucket, &self.name, &ObjectCondition::Absent).await {
+            match self.objects.delete(self.object(), &ObjectCondition::Absent).await {
                 Ok(_) | Err(ObjectError::ConditionFailed(_)) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -311,7 +311,7 @@ impl<'a> ObjectWriter<'a> {
                 tokio::join!(store, writer.send_content(inline.clone(), sender)).0
             }
             (None, Some(id)) => Box::pin(self.objects.restore_marker(self.object(), id, condition, write_time)).await,
-            (None, None) => Box::pin(self.objects.delete(&self.bucket, &self.name, condition)).await.map(drop),
+            (None, None) => Box::pin(self.objects.delete(self.object(), condition)).await.map(drop),
         };
         match stored {
             Ok(()) => Ok(EntryOutcome::Restored),

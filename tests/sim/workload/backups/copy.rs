@@ -9,7 +9,7 @@ use futures_util::TryStreamExt as _;
 use quorate_dynamodb::CommittedTransactions;
 use quorate_dynamodb::tables::list_definitions;
 use quorate_model::item_store::{ItemStore as _, ScanStore as _};
-use quorate_model::objects::{ObjectError, ObjectStore, object_at};
+use quorate_model::objects::{ObjectError, ObjectPath, ObjectStore, object_at};
 use quorate_model::snapshot::{PinnedItem, SnapshotReader};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Address, PartitionId, TableName};
@@ -17,7 +17,7 @@ use quorate_protocol::version::Version;
 use quorate_protocol::wire::{ScanRequest, ScannedItem};
 
 use crate::bugs::SimBug;
-use crate::checkers::versions::{ObjectPath, SavedVersions, SeenVersion};
+use crate::checkers::versions::{SavedVersions, SeenVersion};
 use crate::workload::item_store::{RequestFailed, SimItemStore};
 use crate::workload::versions::read_content;
 
@@ -78,7 +78,7 @@ impl SnapshotCopy {
         for (address, item) in &backup.items {
             let Some((path, head)) = object_at(address).zip(item.reply.versions.first()) else { continue };
             let name = path.1.clone();
-            match self.read_versions(&path, head).await {
+            match self.read_versions(ObjectPath::new(&path.0, &path.1), head).await {
                 Ok(versions) => {
                     backup.objects += 1;
                     backup.versions.insert(path, versions);
@@ -93,15 +93,15 @@ impl SnapshotCopy {
     /// Reads the bytes of all versions of an object. Returns the versions in runs with versioned buckets.
     async fn read_versions(
         &self,
-        (bucket, name): &ObjectPath,
+        path: ObjectPath<'_>,
         head: &Version,
     ) -> Result<Vec<SeenVersion>, ObjectError<RequestFailed>> {
         let objects = ObjectStore::new(self.store.clone());
-        let mut reader = objects.versions_of((bucket, name), head)?;
+        let mut reader = objects.versions_of(path, head)?;
         let mut versions = Vec::new();
         while let Some(version) = reader.next().await? {
             let id = version.id();
-            match objects.open_found((bucket, name), version).await {
+            match objects.open_found(path, version).await {
                 Err(ObjectError::DeleteMarker { .. }) => versions.push(SeenVersion { id, content: None }),
                 object if self.has_versions => {
                     versions.push(SeenVersion { id, content: Some(read_content(object?).await?) });

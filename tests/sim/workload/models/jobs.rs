@@ -19,7 +19,7 @@ use quorate_model::jobs::JobOwners;
 use quorate_model::objects::gc_record::GcGracePeriods;
 use quorate_model::objects::{
     BucketName, BucketUsage, Expiration, LifecycleRule, ObjectCondition, ObjectJobEvent, ObjectJobHost, ObjectJobs,
-    ObjectLabels, ObjectName, ObjectStore, first_manifest_address,
+    ObjectLabels, ObjectName, ObjectPath, ObjectStore, first_manifest_address,
 };
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, Instant, WallTime};
@@ -263,7 +263,8 @@ async fn create_work(store: SimItemStore, work: Arc<Work>) {
     for bucket in &work.buckets[..2] {
         let content = stream::iter([Ok(Bytes::from(store.random_id().to_be_bytes()[..8].repeat(OBJECT_BYTES / 8)))]);
         let etag = || Ok(String::new());
-        let put = objects.put((bucket, &name), &ObjectCondition::None, ObjectLabels::default(), content, etag);
+        let put =
+            objects.put(ObjectPath::new(bucket, &name), &ObjectCondition::None, ObjectLabels::default(), content, etag);
         put.await.expect("there are no faults yet");
     }
     objects.delete_bucket(deleted).await.expect("there are no faults yet");

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use quorate_history::models::Action;
 use quorate_model::objects::{
-    BucketName, Invocation, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectStore,
+    BucketName, Invocation, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectPath, ObjectStore,
 };
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::FailureCode;
@@ -29,9 +29,13 @@ impl SimObject {
         }
     }
 
+    const fn path(&self) -> ObjectPath<'_> {
+        ObjectPath::new(&self.bucket, &self.name)
+    }
+
     /// Returns the object's ETag, or `None` if it does not exist.
     pub(super) async fn read(&self) -> Result<Option<String>, RequestFailed> {
-        match self.objects.open(&self.bucket, &self.name).await {
+        match self.objects.open(self.path()).await {
             Ok(object) => Ok(Some(object.info().etag.clone())),
             Err(ObjectError::NoSuchObject(..) | ObjectError::NoSuchBucket(_)) => Ok(None),
             Err(error) => Err(failure(&error)),
@@ -57,11 +61,11 @@ impl SimObject {
         let (value, condition) = match action {
             Action::Write(changes) => (changes[&0].expect("a put has a value"), ObjectCondition::None),
             Action::Create(value) => (*value, ObjectCondition::Absent),
-            _ => return self.objects.delete(&self.bucket, &self.name, &ObjectCondition::None).await.map(drop),
+            _ => return self.objects.delete(self.path(), &ObjectCondition::None).await.map(drop),
         };
         let content = stream::iter([Ok(Bytes::from(value.to_string()))]);
         let etag = || Ok(value.to_string());
-        self.objects.put((&self.bucket, &self.name), &condition, ObjectLabels::default(), content, etag).await.map(drop)
+        self.objects.put(self.path(), &condition, ObjectLabels::default(), content, etag).await.map(drop)
     }
 }
 

@@ -282,10 +282,10 @@ impl Client {
 
 /// Starts a multipart upload with one part. Some have another attempt of that part, which the completion omits.
 async fn upload_part(access: &BucketAccess, object: usize, content: Content) -> Result<u128, Failure> {
-    let (bucket, name) = access.path(object);
-    let upload = access.objects().create_upload((bucket, name), labels(content), None).await?;
+    let path = access.path(object);
+    let upload = access.objects().create_upload(path, labels(content), None).await?;
     for etag in content.etag.is_multiple_of(3).then_some(0).into_iter().chain([content.etag]) {
-        access.objects().put_part((bucket, name, upload), 1, body(etag), || Ok(etag.to_string())).await?;
+        access.objects().put_part(path, upload, 1, body(etag), || Ok(etag.to_string())).await?;
     }
     Ok(upload)
 }
@@ -329,7 +329,7 @@ impl Write {
     /// Runs one attempt, and returns the action with its result.
     async fn execute(self, access: &BucketAccess, invocation: Option<Invocation>) -> Result<Action, Failure> {
         let objects = access.objects().with_invocation(invocation);
-        let path @ (bucket, name) = access.path(self.object);
+        let path = access.path(self.object);
         let condition = match self.condition {
             Condition::None => ObjectCondition::None,
             Condition::Absent => ObjectCondition::Absent,
@@ -342,7 +342,7 @@ impl Write {
                 let id_of = |info: ObjectInfo| info.version.or(Some(VersionId::NULL));
                 let id = match (self.upload, self.copy_time) {
                     (Some(upload), _) => {
-                        objects.complete((bucket, name, upload), &condition, &parts, |_| etag()).await.map(id_of)
+                        objects.complete(path, upload, &condition, &parts, |_| etag()).await.map(id_of)
                     }
                     (None, Some(time)) => self.copy(access, &objects, &condition, content, time).await,
                     (None, None) => {
@@ -351,7 +351,7 @@ impl Write {
                 };
                 id.map(|id| Action::Add { content: Some(content), id })
             }
-            Action::Add { content: None, .. } => objects.delete(bucket, name, &condition).await.map(|deletion| {
+            Action::Add { content: None, .. } => objects.delete(path, &condition).await.map(|deletion| {
                 let id = if let Deletion::Marker(id) = deletion { id } else { VersionId::NULL };
                 Action::Add { content: None, id: Some(id) }
             }),

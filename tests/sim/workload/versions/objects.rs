@@ -11,7 +11,8 @@ use quorate_model::item_store::ItemStore as _;
 use quorate_model::objects::gc_record::GcGracePeriods;
 use quorate_model::objects::{
     BucketName, Expiration, HEADER_BYTES_MAX, LifecycleCursor, LifecycleRule, ListOptions, METADATA_BYTES_MAX,
-    NoncurrentExpiration, Object, ObjectError, ObjectInfo, ObjectLabels, ObjectName, ObjectStore, VersionId,
+    NoncurrentExpiration, Object, ObjectError, ObjectInfo, ObjectLabels, ObjectName, ObjectPath, ObjectStore,
+    VersionId,
 };
 use quorate_protocol::types::WallTime;
 
@@ -136,8 +137,8 @@ impl BucketAccess {
         ObjectStore::with_grace_periods(self.store.clone(), GRACE_PERIODS)
     }
 
-    pub(super) fn path(&self, object: usize) -> (&BucketName, &ObjectName) {
-        (&self.bucket.name, &self.bucket.objects[object])
+    pub(super) fn path(&self, object: usize) -> ObjectPath<'_> {
+        ObjectPath::new(&self.bucket.name, &self.bucket.objects[object])
     }
 
     pub(super) fn now(&self) -> u64 {

@@ -32,7 +32,7 @@ use super::config::BucketGeneration;
 use crate::objects::error::ObjectError;
 use crate::objects::invocation::TargetWrite;
 use crate::objects::manifest::Manifest;
-use crate::objects::names::{BucketName, ObjectName};
+use crate::objects::names::{BucketName, ObjectName, ObjectPath};
 use crate::objects::record;
 use crate::objects::store::{ObjectStore, StoreError, revision_of, with_sort_key, write_error};
 use crate::objects::upload::{FIRST_NAME, Upload, first_manifest_address};
@@ -381,13 +381,13 @@ impl<I: RegisterStore> ObjectStore<I> {
         let written = if head.is_versioned || versioning == Versioning::Enabled {
             // The marker is the first step toward freeing the space of the version.
             let store = self.with_purpose(WritePurpose::FreeSpace);
-            if !store.settle((bucket, &name), &head, revision).await? {
+            if !store.settle(ObjectPath::new(bucket, &name), &head, revision).await? {
                 return Ok(LifecycleStats::default());
             }
             store.target(address).write_by(Some(deadline), unchanged, head.add(None, None)).await
         } else {
             if let Some(manifest) = head.manifest() {
-                self.release_chunks((bucket, &name), manifest, VersionId::NULL).await?;
+                self.release_chunks(ObjectPath::new(bucket, &name), manifest, VersionId::NULL).await?;
             }
             self.target(address).write_by(Some(deadline), unchanged, Change::Delete).await
         };

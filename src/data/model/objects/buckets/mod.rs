@@ -35,7 +35,7 @@ use super::error::ObjectError;
 use super::gc_record::gc_record_address;
 use super::invocation::{Target, TargetWrite};
 use super::listing::{decode_name, has_listed_start};
-use super::names::{BucketName, ObjectName};
+use super::names::{BucketName, ObjectPath};
 use super::read::manifest_address;
 use super::record::{self, FormatError};
 use super::store::{
@@ -260,7 +260,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 let Some(version) = found.versions.first() else { continue };
                 match decode_name(&sort).and_then(|name| Ok((name, Head::decode(version)?))) {
                     Ok((name, head)) if head.current.is_none() => {
-                        self.finish_removal((bucket, &name), &head, revision_of(&found)?).await?;
+                        self.finish_removal(ObjectPath::new(bucket, &name), &head, revision_of(&found)?).await?;
                     }
                     Ok(_) => return Err(ObjectError::BucketNotEmpty(bucket.clone())),
                     Err(FormatError::UnsupportedFormat { .. }) => {
@@ -304,54 +304,46 @@ impl<I: RegisterStore> ObjectStore<I> {
     ///
     /// Succeeds if the record is unavailable. The object is stored, so an error would misreport the outcome of a
     /// conditional put.
-    pub(super) async fn keep_bucket(
-        &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        committed: Committed,
-    ) -> Result<(), StoreError<I>> {
+    pub(super) async fn keep_bucket(&self, path: ObjectPath<'_>, committed: Committed) -> Result<(), StoreError<I>> {
         let Some(record) = committed.unconfirmed_bucket else { return Ok(()) };
-        let Ok(mut found) = self.read_record(bucket).await else { return Ok(()) };
+        let Ok(mut found) = self.read_record(path.bucket).await else { return Ok(()) };
         // After any change of the record, a delete checks for objects again.
         if found.versions.first().is_some_and(is_marked)
-            && let Ok(Err(current)) = Box::pin(self.bump_revision(bucket.record_address(), &found)).await
+            && let Ok(Err(current)) = Box::pin(self.bump_revision(path.bucket.record_address(), &found)).await
         {
             found = current;
         }
         if !found.versions.is_empty() {
             return Ok(());
         }
-        let removed = Box::pin(self.remove_committed((bucket, name), committed)).await;
+        let removed = Box::pin(self.remove_committed(path, committed)).await;
         // Object GC must collect the chunks, or else restore the bucket. It may have dropped the delete's copy.
         let copy = record::encode(&record);
-        drop(self.put_item(deleted_bucket_address(bucket.to_key()), WriteMode::Replace, copy, Bytes::new()).await);
+        drop(self.put_item(deleted_bucket_address(path.bucket.to_key()), WriteMode::Replace, copy, Bytes::new()).await);
         match removed {
-            Ok(()) => Err(ObjectError::NoSuchBucket(bucket.clone())),
+            Ok(()) => Err(ObjectError::NoSuchBucket(path.bucket.clone())),
             Err(ObjectError::Store(cause)) => Err(ObjectError::OutcomeUnknown(cause)),
             Err(error) => Err(error),
         }
     }
 
     /// Removes the version or marker that a commit has added, unless another write has replaced it.
-    async fn remove_committed(
-        &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        committed: Committed,
-    ) -> Result<(), StoreError<I>> {
+    async fn remove_committed(&self, path: ObjectPath<'_>, committed: Committed) -> Result<(), StoreError<I>> {
         let (CommitOutcome::Written(revision) | CommitOutcome::WrittenEarlier(revision)) = committed.outcome else {
             return Ok(());
         };
         if let Some(id) = committed.version {
             // The head has the receipt of the request, which would answer this write too.
             let store = self.clone().with_invocation(None);
-            return store.delete_version_if((bucket, name), id, None, |_| Ok(())).await.map(drop);
+            return store.delete_version_if(path, id, None, |_| Ok(())).await.map(drop);
         }
-        let address = manifest_address(bucket, name);
+        let address = manifest_address(path);
         let found = self.read(address.clone()).await?;
         if revision_of(&found)? != revision {
             return Ok(());
         }
         if let Some(manifest) = Head::of(&found)?.manifest() {
-            self.release_chunks((bucket, name), manifest, VersionId::NULL).await?;
+            self.release_chunks(path, manifest, VersionId::NULL).await?;
         }
         self.write_if(address, Condition::Revision(revision), Change::Delete).await.map(drop)
     }

@@ -96,7 +96,11 @@ async fn objects_and_uploads_expire_at_the_midnight_after_their_age() {
     for name in ["aged", "dated", "other"] {
         fixture.put(name, &bytes(SIZE, 1)).unwrap();
         let name = object_name(name);
-        fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None).await.unwrap();
+        fixture
+            .objects
+            .create_upload(ObjectPath::new(&fixture.bucket, &name), ObjectLabels::default(), None)
+            .await
+            .unwrap();
     }
     fixture.memory.advance(DAY / 2 - 1);
     for expected in [(0, 0), (0, 1), (0, 0), (1, 0), (1, 0), (0, 0)] {
@@ -148,7 +152,7 @@ fn rule_with_tags_expires_only_objects_that_have_all_of_them() {
     for (name, tags, _) in objects {
         fixture.put(name, &bytes(9, 1)).unwrap();
         let tags = pairs(tags).into_iter().collect();
-        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name(name)), None, tags)).unwrap();
+        poll_once(fixture.objects.set_tags(ObjectPath::new(&fixture.bucket, &object_name(name)), None, tags)).unwrap();
     }
     fixture.set_rules(&[LifecycleRule { tags: pairs(&wanted), ..rule("", PAST) }]);
     poll_once(fixture.pass(&mut LifecycleCursor::default()));

@@ -22,7 +22,7 @@ impl Fixture {
 
     fn set_tag(&self, value: &str) -> TestResult<()> {
         let tags = BTreeMap::from([("tag".to_owned(), value.to_owned())]);
-        poll_once(self.objects.set_tags((&self.bucket, &object_name("a")), None, tags)).map(drop)
+        poll_once(self.objects.set_tags(ObjectPath::new(&self.bucket, &object_name("a")), None, tags)).map(drop)
     }
 }
 

@@ -23,7 +23,9 @@ impl Fixture {
 
     pub(super) async fn upload(&self, name: &str, content: impl ByteSource) -> TestResult<ObjectInfo> {
         let name = object_name(name);
-        self.objects.put((&self.bucket, &name), ALWAYS, ObjectLabels::default(), content, || Ok(String::new())).await
+        self.objects
+            .put(ObjectPath::new(&self.bucket, &name), ALWAYS, ObjectLabels::default(), content, || Ok(String::new()))
+            .await
     }
 }
 
@@ -37,7 +39,7 @@ fn operations_take_few_round_trips_in_sequence() {
         let fixture = Fixture::with_link(0);
         assert_eq!([(); 2].map(|()| fixture.round_trips(fixture.upload("a", zeros(size)))), [create, replace]);
         let get = async {
-            let object = fixture.objects.open(&fixture.bucket, &object_name("a")).await?;
+            let object = fixture.objects.open(ObjectPath::new(&fixture.bucket, &object_name("a"))).await?;
             object.read(0..u64::MAX).try_collect::<Vec<_>>().await
         };
         assert_eq!(fixture.round_trips(get), 1);

@@ -10,7 +10,7 @@ enum State {
 }
 
 fn store(fixture: &Fixture, name: &str, state: State) {
-    let address = manifest_address(&fixture.bucket, &object_name(name));
+    let address = manifest_address(ObjectPath::new(&fixture.bucket, &object_name(name)));
     match state {
         State::Undecodable => poll_once(fixture.objects.create_register(address.clone(), "garbage".into())).unwrap(),
         State::Live | State::Deleted => drop(fixture.put(name, &bytes(1, 1)).unwrap()),
@@ -86,7 +86,7 @@ fn listing_fetches_all_labels_but_no_inline_content() {
     assert!(fixture.memory.range_bytes() <= 9 * 512);
     let labels = ObjectLabels::with_content_type(&"x".repeat(3_000));
     let manifest = inline_manifest(labels.clone());
-    let address = manifest_address(&fixture.bucket, &object_name("labeled"));
+    let address = manifest_address(ObjectPath::new(&fixture.bucket, &object_name("labeled")));
     poll_once(fixture.objects.create_register(address, manifest.encode())).unwrap();
     for _ in 0..3 {
         assert_eq!(list().pop().unwrap().labels, labels);
@@ -108,7 +108,10 @@ fn undecodable_manifest_is_skipped_and_reported() {
     store(&fixture, "a", State::Undecodable);
     let page = poll_once(fixture.objects.list(&fixture.bucket, &directories())).unwrap();
     assert_eq!(page, ObjectListing { undecodable: vec!["a".to_owned()], ..ObjectListing::default() });
-    assert_eq!(fixture.memory.take_undecodable(), [manifest_address(&fixture.bucket, &object_name("a"))]);
+    assert_eq!(
+        fixture.memory.take_undecodable(),
+        [manifest_address(ObjectPath::new(&fixture.bucket, &object_name("a")))]
+    );
 }
 
 #[test]

@@ -62,11 +62,17 @@ impl Fixture {
     fn put(&self, name: &str, content: &Bytes) -> TestResult<ObjectInfo> {
         let etag = || Ok(format!("{:x}", content.len()));
         let labels = ObjectLabels::default();
-        poll_once(self.objects.put((&self.bucket, &object_name(name)), ALWAYS, labels, source(content), etag))
+        poll_once(self.objects.put(
+            ObjectPath::new(&self.bucket, &object_name(name)),
+            ALWAYS,
+            labels,
+            source(content),
+            etag,
+        ))
     }
 
     fn get(&self, name: &str) -> TestResult<Vec<u8>> {
-        read(poll_once(self.objects.open(&self.bucket, &object_name(name)))?, 0..u64::MAX)
+        read(poll_once(self.objects.open(ObjectPath::new(&self.bucket, &object_name(name))))?, 0..u64::MAX)
     }
 
     /// Deletes the object `a`, and returns whether it existed.
@@ -75,20 +81,26 @@ impl Fixture {
     }
 
     fn delete_if(&self, condition: &ObjectCondition) -> TestResult<bool> {
-        Ok(poll_once(self.objects.delete(&self.bucket, &object_name("a"), condition))? != Deletion::Absent)
+        Ok(poll_once(self.objects.delete(ObjectPath::new(&self.bucket, &object_name("a")), condition))?
+            != Deletion::Absent)
     }
 
     /// Starts a multipart upload of the object `a`.
     async fn create_upload(&self) -> u128 {
-        self.objects.create_upload((&self.bucket, &object_name("a")), ObjectLabels::default(), None).await.unwrap()
+        self.objects
+            .create_upload(ObjectPath::new(&self.bucket, &object_name("a")), ObjectLabels::default(), None)
+            .await
+            .unwrap()
     }
 
     async fn put_part(&self, id: u128, number: u16, content: impl ByteSource, etag: &str) -> TestResult<ListedPart> {
-        self.objects.put_part((&self.bucket, &object_name("a"), id), number, content, || Ok(etag.to_owned())).await
+        self.objects
+            .put_part(ObjectPath::new(&self.bucket, &object_name("a")), id, number, content, || Ok(etag.to_owned()))
+            .await
     }
 
     fn abort(&self, id: u128) -> TestResult<()> {
-        poll_once(self.objects.abort(&self.bucket, &object_name("a"), id))
+        poll_once(self.objects.abort(ObjectPath::new(&self.bucket, &object_name("a")), id))
     }
 
     fn collect_garbage(&self) -> GcStats {
@@ -255,14 +267,19 @@ fn failed_part_deletes_only_its_own_chunks() {
     let before = fixture.memory.count(CHUNKS);
     poll_once(fixture.put_part(id, 1, torn(stream::iter([Err(io::Error::other("reset"))])), "")).unwrap_err();
     assert_eq!(fixture.memory.count(CHUNKS), before);
-    assert_eq!(poll_once(fixture.objects.parts(&fixture.bucket, &object_name("a"), id)).unwrap().len(), 1);
+    assert_eq!(
+        poll_once(fixture.objects.parts(ObjectPath::new(&fixture.bucket, &object_name("a")), id)).unwrap().len(),
+        1
+    );
 }
 
 #[test]
 fn chunk_that_arrives_after_the_first_collection_is_deleted_by_the_second() {
     let fixture = Fixture::new();
     let upload = fixture.upload_one_part();
-    let extent = poll_once(fixture.objects.parts(&fixture.bucket, &object_name("a"), upload)).unwrap()[0].extent;
+    let extent = poll_once(fixture.objects.parts(ObjectPath::new(&fixture.bucket, &object_name("a")), upload)).unwrap()
+        [0]
+    .extent;
     fixture.abort(upload).unwrap();
     fixture.memory.advance(READERS_MS);
     fixture.collect_garbage();
@@ -294,7 +311,7 @@ fn put_fails_if_gc_has_abandoned_its_upload() {
         assert_eq!(fixture.collect_garbage().abandoned, 1);
         Ok(String::new())
     };
-    let object = (&fixture.bucket, &object_name("a"));
+    let object = ObjectPath { bucket: &fixture.bucket, name: &object_name("a") };
     let put = fixture.objects.put(object, ALWAYS, ObjectLabels::default(), source(&bytes(5_000_000, 1)), etag);
     assert!(matches!(poll_once(put), Err(ObjectError::UploadAbandoned)));
     assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
@@ -305,7 +322,8 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     let fixture = Fixture::new();
     let (name, min_size) = (object_name("a"), usize::try_from(PART_BYTES_MIN).unwrap());
     let labels = ObjectLabels::with_content_type("text/plain");
-    let id = poll_once(fixture.objects.create_upload((&fixture.bucket, &name), labels.clone(), None)).unwrap();
+    let id = poll_once(fixture.objects.create_upload(ObjectPath::new(&fixture.bucket, &name), labels.clone(), None))
+        .unwrap();
     let part =
         |number: u16, content: &Bytes, etag: &str| poll_once(fixture.put_part(id, number, source(content), etag));
     let (one, two, three) = (bytes(min_size, 1), bytes(min_size + 7, 2), bytes(5, 3));
@@ -315,7 +333,7 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     part(1, &one, "one").unwrap();
     assert!(matches!(part(0, &one, "none"), Err(ObjectError::InvalidPartOrder)));
     assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))), "the upload is not complete yet");
-    let listed = poll_once(fixture.objects.parts(&fixture.bucket, &name, id)).unwrap();
+    let listed = poll_once(fixture.objects.parts(ObjectPath::new(&fixture.bucket, &name), id)).unwrap();
     assert_eq!(listed.len(), 3);
 
     let selected = |numbers: &[(u16, &str)]| -> Vec<PartSelection> {
@@ -323,8 +341,8 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     };
     let etag_of = |parts: &[ListedPart]| parts.iter().map(|part| part.etag.as_str()).collect::<Vec<_>>().join("-");
     let complete = |parts: &[(u16, &str)]| {
-        let target = (&fixture.bucket, &name, id);
-        poll_once(fixture.objects.complete(target, ALWAYS, &selected(parts), |parts| Ok(etag_of(parts))))
+        let path = ObjectPath::new(&fixture.bucket, &name);
+        poll_once(fixture.objects.complete(path, id, ALWAYS, &selected(parts), |parts| Ok(etag_of(parts))))
     };
     assert!(matches!(complete(&[]), Err(ObjectError::InvalidPartOrder)));
     assert!(matches!(complete(&[(2, "two"), (1, "one")]), Err(ObjectError::InvalidPartOrder)));
@@ -367,9 +385,10 @@ async fn concurrent_identical_completions_both_succeed() {
     fixture.memory.interleave(4);
     for _ in 0..200 {
         let id = fixture.create_upload().await;
-        let (target, selected) = ((&fixture.bucket, &name, id), [PartSelection { number: 1, etag: None }]);
+        let path = ObjectPath::new(&fixture.bucket, &name);
+        let selected = [PartSelection { number: 1, etag: None }];
         fixture.put_part(id, 1, source(&bytes(9, 1)), "part").await.unwrap();
-        let complete = || fixture.objects.complete(target, ALWAYS, &selected, |_| Ok("whole".to_owned()));
+        let complete = || fixture.objects.complete(path, id, ALWAYS, &selected, |_| Ok("whole".to_owned()));
         let (one, other) = tokio::join!(complete(), complete());
         assert_eq!((one.unwrap().etag, other.unwrap().etag), ("whole".to_owned(), "whole".to_owned()));
     }
@@ -382,17 +401,17 @@ async fn concurrent_different_completions_leave_one_intact_object() {
     fixture.memory.interleave(4);
     for _ in 0..50 {
         let id = fixture.create_upload().await;
-        let target = (&fixture.bucket, &name, id);
+        let path = ObjectPath::new(&fixture.bucket, &name);
         for number in 1..=3 {
             fixture.put_part(id, number, source(&bytes(9, number.into())), "").await.unwrap();
         }
         let complete = async |number: u16| {
             let parts = [PartSelection { number, etag: None }];
-            fixture.objects.complete(target, ALWAYS, &parts, |_| Ok(number.to_string())).await
+            fixture.objects.complete(path, id, ALWAYS, &parts, |_| Ok(number.to_string())).await
         };
         let (one, other) = tokio::join!(complete(1), complete(2));
         assert!(one.is_ok() != other.is_ok());
-        let object = fixture.objects.open(&fixture.bucket, &name).await.unwrap();
+        let object = fixture.objects.open(ObjectPath::new(&fixture.bucket, &name)).await.unwrap();
         let number = object.info().etag.parse().unwrap();
         assert_eq!(object.read(0..9).try_collect::<Vec<_>>().await.unwrap().concat(), bytes(9, number));
         assert!(matches!(complete(3).await, Err(ObjectError::NoSuchUpload)), "a third part list is not a retry");
@@ -430,12 +449,17 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
     // A writer found the bucket before the delete, and stopped after it had written its head.
     let manifest = inline_manifest(ObjectLabels::default());
     let name = object_name("late");
-    poll_once(fixture.objects.commit(commit::Commit::new((&fixture.bucket, &name), ALWAYS, Some(&manifest), None)))
-        .unwrap();
+    poll_once(fixture.objects.commit(commit::Commit::new(
+        ObjectPath::new(&fixture.bucket, &name),
+        ALWAYS,
+        Some(&manifest),
+        None,
+    )))
+    .unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
     poll_once(fixture.objects.find_bucket(&fixture.bucket)).unwrap();
     assert_eq!(fixture.get("late").unwrap(), b"x");
-    poll_once(fixture.objects.delete(&fixture.bucket, &object_name("late"), ALWAYS)).unwrap();
+    poll_once(fixture.objects.delete(ObjectPath::new(&fixture.bucket, &object_name("late")), ALWAYS)).unwrap();
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
     assert_eq!(poll_once(fixture.objects.gc_buckets()).0.len(), 0);
@@ -448,10 +472,17 @@ fn paging_continues_after_a_sort_key_of_maximum_length() {
     let names = ["a", "b", "c"].map(|letter| object_name(&letter.repeat(SORT_KEY_BYTES_MAX)));
     for name in &names {
         let etag = || Ok(String::new());
-        poll_once(objects.put((bucket, name), ALWAYS, ObjectLabels::default(), source(&bytes(1, 0)), etag)).unwrap();
-        poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), None)).unwrap();
+        poll_once(objects.put(
+            ObjectPath::new(bucket, name),
+            ALWAYS,
+            ObjectLabels::default(),
+            source(&bytes(1, 0)),
+            etag,
+        ))
+        .unwrap();
+        poll_once(objects.create_upload(ObjectPath::new(bucket, name), ObjectLabels::default(), None)).unwrap();
     }
-    poll_once(objects.delete(bucket, &names[0], ALWAYS)).unwrap();
+    poll_once(objects.delete(ObjectPath::new(bucket, &names[0]), ALWAYS)).unwrap();
     let uploads = poll_once(objects.uploads(bucket)).map(|uploads| uploads.len());
     let found = (uploads, poll_once(objects.has_objects(bucket)));
     assert!(matches!(found, (Ok(3), Ok(true))), "{found:?}");
@@ -463,7 +494,7 @@ fn paging_continues_after_a_sort_key_of_maximum_length() {
 fn gc_reports_and_keeps_undecodable_records_but_collects_the_rest() {
     let bucket = Fixture::new().bucket;
     let gc_record = gc_record::gc_record_address(&bucket, quorate_protocol::types::WallTime::from_millis(1), 0);
-    let outcomes = [gc_record, upload::upload_address(&bucket, &object_name("a"), 0)].map(|address| {
+    let outcomes = [gc_record, upload::upload_address(ObjectPath::new(&bucket, &object_name("a")), 0)].map(|address| {
         let fixture = Fixture::new();
         match address.table().is_linearizable() {
             true => poll_once(fixture.objects.create_register(address.clone(), "garbage".into())).unwrap(),
@@ -504,7 +535,7 @@ proptest! {
                 Some(at) if !delimiter.is_empty() => (name[..prefix.len() + at + delimiter.len()].to_owned(), None),
                 _ => (name.clone(), Some((created, id))),
             }));
-            let address = upload::upload_address(&fixture.bucket, &object_name(&name), id);
+            let address = upload::upload_address(ObjectPath::new(&fixture.bucket, &object_name(&name)), id);
             let version_floor = VersionId::NULL;
             let checksum = None;
             let upload = Upload { name, id, created, touched: 0, reserved: 0, multipart, checksum, version_floor };

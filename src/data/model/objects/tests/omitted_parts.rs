@@ -24,7 +24,7 @@ impl Fixture {
     async fn complete_with(&self, id: u128, seed: usize) -> TestResult<ObjectInfo> {
         let name = object_name("a");
         let parts = [PartSelection { number: 1, etag: Some(seed.to_string()) }];
-        self.objects.complete((&self.bucket, &name, id), ALWAYS, &parts, |_| Ok(seed.to_string())).await
+        self.objects.complete(ObjectPath::new(&self.bucket, &name), id, ALWAYS, &parts, |_| Ok(seed.to_string())).await
     }
 
     /// Asserts that `a` has the bytes of `seed`, and that GC leaves only its chunk.
@@ -183,7 +183,9 @@ fn missing_or_undecodable_part_list_deletes_nothing() {
         let fixture = Fixture::new();
         let id = fixture.upload_attempts(&[1, 2]);
         poll_once(fixture.complete_with(id, 1)).unwrap();
-        let found = poll_once(fixture.objects.read(manifest_address(&fixture.bucket, &object_name("a")))).unwrap();
+        let found =
+            poll_once(fixture.objects.read(manifest_address(ObjectPath::new(&fixture.bucket, &object_name("a")))))
+                .unwrap();
         let content = Head::of(&found).unwrap().manifest().unwrap().content.clone();
         let manifest::ManifestContent::Multipart { list_hash, .. } = content else { panic!("{content:?}") };
         let address = upload::part_list_address(id, list_hash);

@@ -19,7 +19,7 @@ impl Fixture {
     /// Puts the object `a`, with `seed` as its ETag.
     pub(super) async fn put_if(&self, condition: ObjectCondition, size: usize, seed: usize) -> TestResult<ObjectInfo> {
         let (labels, content, etag) = (ObjectLabels::default(), source(&bytes(size, seed)), || Ok(seed.to_string()));
-        self.objects.put((&self.bucket, &object_name("a")), &condition, labels, content, etag).await
+        self.objects.put(ObjectPath::new(&self.bucket, &object_name("a")), &condition, labels, content, etag).await
     }
 
     pub(super) fn upload_one_part(&self) -> u128 {
@@ -30,7 +30,7 @@ impl Fixture {
 
     pub(super) async fn complete(&self, id: u128, condition: &ObjectCondition) -> TestResult<ObjectInfo> {
         let (name, parts) = (object_name("a"), [PartSelection { number: 1, etag: None }]);
-        self.objects.complete((&self.bucket, &name, id), condition, &parts, |_| Ok(String::new())).await
+        self.objects.complete(ObjectPath::new(&self.bucket, &name), id, condition, &parts, |_| Ok(String::new())).await
     }
 
     /// Lets every grace period pass, and returns the number of chunks that remain.
@@ -108,7 +108,7 @@ fn abandoned_manifest_never_surfaces() {
         assert_eq!(fixture.collect_all(), old.as_ref().map_or(0, |old| old.len() / SIZE));
         fixture.memory.deliver_delayed();
         assert!(fixture.get("a").ok().map(Bytes::from) == old);
-        let found = poll_once(fixture.objects.open(&fixture.bucket, &object_name("a")));
+        let found = poll_once(fixture.objects.open(ObjectPath::new(&fixture.bucket, &object_name("a"))));
         assert_eq!(found.ok().map(|object| object.info().clone()), stored, "the modification time stays too");
     }
 }

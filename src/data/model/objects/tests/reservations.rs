@@ -24,8 +24,14 @@ impl Fixture {
         let name = object_name("a");
         let labels = ObjectLabels::default();
         let etag = || Ok("7".to_owned());
-        let mut put =
-            Box::pin(self.objects.put_announcing((&self.bucket, &name), condition, labels, body, etag, early));
+        let mut put = Box::pin(self.objects.put_announcing(
+            ObjectPath::new(&self.bucket, &name),
+            condition,
+            labels,
+            body,
+            etag,
+            early,
+        ));
         assert!((&mut put).now_or_never().is_none());
         let announcement = *announced.get().unwrap();
         meanwhile();
@@ -34,7 +40,7 @@ impl Fixture {
     }
 
     fn modified(&self, id: VersionId) -> quorate_protocol::types::WallTime {
-        let version = poll_once(self.objects.read_version((&self.bucket, &object_name("a")), Some(id)));
+        let version = poll_once(self.objects.read_version(ObjectPath::new(&self.bucket, &object_name("a")), Some(id)));
         version.unwrap().unwrap().write_time().wall_time()
     }
 }

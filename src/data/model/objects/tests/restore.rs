@@ -34,11 +34,13 @@ impl Fixture {
         source: impl ByteSource,
     ) -> impl Future<Output = TestResult<()>> + Send {
         let name = object_name("a");
-        async move { self.objects.restore_object((&self.bucket, &name), None, ALWAYS, snapshot, source).await }
+        async move {
+            self.objects.restore_object(ObjectPath::new(&self.bucket, &name), None, ALWAYS, snapshot, source).await
+        }
     }
 
     pub(super) fn open(&self) -> Object<MemoryStore> {
-        poll_once(self.objects.open(&self.bucket, &object_name("a"))).unwrap()
+        poll_once(self.objects.open(ObjectPath::new(&self.bucket, &object_name("a")))).unwrap()
     }
 }
 
@@ -72,7 +74,14 @@ fn largest_labels_with_checksums_are_restored() {
     for (size, parts) in SHAPES {
         let (from, to, name, content) = (Fixture::new(), Fixture::new(), object_name("a"), bytes(size, 1));
         let digest = || Ok(digest.clone());
-        poll_once(from.objects.put((&from.bucket, &name), ALWAYS, labels.clone(), source(&content), digest)).unwrap();
+        poll_once(from.objects.put(
+            ObjectPath::new(&from.bucket, &name),
+            ALWAYS,
+            labels.clone(),
+            source(&content),
+            digest,
+        ))
+        .unwrap();
         let saved = ObjectSnapshot { part_sizes: parts.to_vec(), ..from.open().snapshot() };
         poll_once(to.restore(&saved, source(&content))).unwrap();
         assert_eq!(to.open().snapshot(), saved);
@@ -88,7 +97,7 @@ fn failed_restore_keeps_the_object_and_leaves_only_garbage() {
             let result = poll_once(fixture.restore(&snapshot, source(&bytes(length, 2)).chain(stream::iter(error))));
             assert!(matches!(result, Err(ObjectError::Source(_))), "{result:?}");
         }
-        let (target, content) = ((&fixture.bucket, &name), source(&bytes(size, 2)));
+        let (target, content) = (ObjectPath::new(&fixture.bucket, &name), source(&bytes(size, 2)));
         let result =
             poll_once(fixture.objects.restore_object(target, None, &ObjectCondition::Absent, &snapshot, content));
         assert!(matches!(result, Err(ObjectError::ConditionFailed(_))));
@@ -161,7 +170,13 @@ fn restore_keeps_the_deletes_of_clients_but_ignores_fences() {
             let condition = ObjectCondition::AbsentSince(deletes);
             let snapshot = snapshot(size, parts);
             let content = source(&bytes(size, 2));
-            let stored = fixture.objects.restore_object((&fixture.bucket, &name), None, &condition, &snapshot, content);
+            let stored = fixture.objects.restore_object(
+                ObjectPath::new(&fixture.bucket, &name),
+                None,
+                &condition,
+                &snapshot,
+                content,
+            );
             assert_eq!(matches!(poll_once(stored), Err(ObjectError::ConditionFailed(_))), !is_restored, "{steps}");
             assert_eq!(fixture.get("a").is_ok(), is_restored, "{steps}");
         }
@@ -175,14 +190,14 @@ fn content_id_depends_on_the_list_of_parts() {
     let objects = &fixture.objects;
     let name = object_name("a");
     poll_once(fixture.complete(fixture.upload_one_part(), ALWAYS)).unwrap();
-    let found = poll_once(objects.read(manifest_address(&fixture.bucket, &name))).unwrap();
+    let found = poll_once(objects.read(manifest_address(ObjectPath::new(&fixture.bucket, &name)))).unwrap();
     let mut version = Head::of(&found).unwrap().current.unwrap();
     let manifest = version.manifest.as_mut().unwrap();
     let ManifestContent::Multipart { upload, list_hash } = &mut manifest.content else { panic!("{manifest:?}") };
     let list = poll_once(objects.read(part_list_address(*upload, *list_hash))).unwrap().versions.remove(0).value;
     *list_hash ^= 1;
     poll_once(objects.create_register(part_list_address(*upload, *list_hash), list)).unwrap();
-    let other = poll_once(objects.open_found((&fixture.bucket, &name), version)).unwrap();
+    let other = poll_once(objects.open_found(ObjectPath::new(&fixture.bucket, &name), version)).unwrap();
     assert_ne!(other.content_id(), fixture.open().content_id());
 }
 
@@ -219,7 +234,7 @@ fn restored_bucket_has_its_creation_time_unless_it_exists() {
 #[test]
 fn only_manifest_addresses_name_an_object() {
     let (bucket, name) = (BucketName::new("photos").unwrap(), object_name("a"));
-    assert_eq!(object_at(&upload::upload_address(&bucket, &name, 7)), None);
+    assert_eq!(object_at(&upload::upload_address(ObjectPath::new(&bucket, &name), 7)), None);
     assert_eq!(object_at(&Address::new("t".into(), "photos".into(), "a".into()).unwrap()), None);
-    assert_eq!(object_at(&manifest_address(&bucket, &name)), Some((bucket, name)));
+    assert_eq!(object_at(&manifest_address(ObjectPath::new(&bucket, &name))), Some((bucket, name)));
 }

@@ -18,7 +18,7 @@ impl Fixture {
     }
 
     async fn tag(&self, tags: BTreeMap<String, String>) -> TestResult<()> {
-        self.objects.set_tags((&self.bucket, &object_name("a")), None, tags).await.map(drop)
+        self.objects.set_tags(ObjectPath::new(&self.bucket, &object_name("a")), None, tags).await.map(drop)
     }
 
     fn tags(&self) -> BTreeMap<String, String> {
@@ -127,7 +127,12 @@ fn page_of_objects_with_large_tags_ends_early() {
     let fixture = Fixture::new();
     for name in (0..400).map(|n| n.to_string()) {
         fixture.put(&name, &Bytes::new()).unwrap();
-        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name(&name)), None, largest_tags())).unwrap();
+        poll_once(fixture.objects.set_tags(
+            ObjectPath::new(&fixture.bucket, &object_name(&name)),
+            None,
+            largest_tags(),
+        ))
+        .unwrap();
     }
     let list = |after| {
         let options = ListOptions { after, limit: 1_000, ..ListOptions::default() };

@@ -79,12 +79,13 @@ fn undecodable_bucket_upload_and_part_records_break_no_listing() {
         for key in ["photos", "Invalid name"] {
             overwrite(fixture, buckets::bucket_address(key.into()), value);
         }
-        let id = poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), None)).unwrap();
-        overwrite(fixture, upload::upload_address(bucket, name, 0), value);
+        let id =
+            poll_once(objects.create_upload(ObjectPath::new(bucket, name), ObjectLabels::default(), None)).unwrap();
+        overwrite(fixture, upload::upload_address(ObjectPath::new(bucket, name), 0), value);
         overwrite(fixture, upload::part_address(id, 1, 0), value);
         assert_eq!(poll_once(objects.buckets()).unwrap().len(), 1);
         assert_eq!(poll_once(objects.uploads(bucket)).unwrap().len(), 1);
-        assert!(poll_once(objects.parts(bucket, name, id)).unwrap().is_empty());
+        assert!(poll_once(objects.parts(ObjectPath::new(bucket, name), id)).unwrap().is_empty());
         assert_eq!(BTreeSet::from_iter(fixture.memory.take_undecodable()).len(), 4);
         poll_once(objects.delete_bucket(bucket)).unwrap();
         fixture.memory.advance(DAY);
@@ -99,19 +100,21 @@ fn lost_chunks_are_traced_to_objects_and_uploads_around_lost_records() {
     let fixture = Fixture::new();
     let bucket = &fixture.bucket;
     let name = &object_name("a");
-    let extent_of = |upload| poll_once(fixture.objects.parts(bucket, name, upload)).unwrap()[0].extent.id;
+    let extent_of =
+        |upload| poll_once(fixture.objects.parts(ObjectPath::new(bucket, name), upload)).unwrap()[0].extent.id;
     let completed = fixture.upload_one_part();
     let part = extent_of(completed);
     poll_once(fixture.complete(completed, ALWAYS)).unwrap();
     let open = fixture.upload_one_part();
     overwrite_manifest(&fixture, b"b", MALFORMED);
     fixture.put("c", &bytes(100_000, 1)).unwrap();
-    let single = poll_once(fixture.objects.open(bucket, &object_name("c"))).unwrap().content_id().unwrap();
+    let single =
+        poll_once(fixture.objects.open(ObjectPath::new(bucket, &object_name("c")))).unwrap().content_id().unwrap();
     let expected = [
         (extent::chunk_address(part, 0), Some(("a", None))),
         (extent::chunk_address(extent_of(open), 0), Some(("a", Some(open)))),
         (upload::part_address(open, 1, extent_of(open)), Some(("a", Some(open)))),
-        (manifest_address(bucket, &object_name("b")), Some(("b", None))),
+        (manifest_address(ObjectPath::new(bucket, &object_name("b"))), Some(("b", None))),
         (extent::chunk_address(single, 0), Some(("c", None))),
         (extent::chunk_address(u128::MAX, 0), None),
         (buckets::bucket_address(bucket.to_key()), None),

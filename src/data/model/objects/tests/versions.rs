@@ -38,18 +38,18 @@ impl Fixture {
     }
 
     pub(super) async fn add_marker(&self) -> VersionId {
-        match self.objects.delete(&self.bucket, &object_name("a"), ALWAYS).await.unwrap() {
+        match self.objects.delete(ObjectPath::new(&self.bucket, &object_name("a")), ALWAYS).await.unwrap() {
             Deletion::Marker(id) => id,
             other => panic!("the delete has added no marker: {other:?}"),
         }
     }
 
     pub(super) async fn destroy(&self, id: VersionId) -> TestResult<Deletion> {
-        self.objects.delete_version((&self.bucket, &object_name("a")), id, ALWAYS).await
+        self.objects.delete_version(ObjectPath::new(&self.bucket, &object_name("a")), id, ALWAYS).await
     }
 
     async fn open_id(&self, id: VersionId) -> TestResult<Object<MemoryStore>> {
-        self.objects.open_version((&self.bucket, &object_name("a")), Some(id)).await
+        self.objects.open_version(ObjectPath::new(&self.bucket, &object_name("a")), Some(id)).await
     }
 
     async fn page(&self, limit: usize) -> VersionListing {
@@ -166,7 +166,8 @@ impl History {
             Request::Tag(index) => {
                 let tags = BTreeMap::from([("seed".to_owned(), seed.to_string())]);
                 let id = self.initial[index];
-                let tagged = node.objects.set_tags((&node.bucket, &object_name("a")), Some(id), tags).await;
+                let tagged =
+                    node.objects.set_tags(ObjectPath::new(&node.bucket, &object_name("a")), Some(id), tags).await;
                 assert!(matches!(tagged, Ok(_) | Err(ObjectError::NoSuchVersion(..))), "{tagged:?}");
             }
             Request::Collect => {
@@ -338,7 +339,8 @@ fn attempts_of_one_request_add_one_version_and_return_its_id() {
 fn delete_if_absent_that_is_retried_across_the_enabling_does_not_fail_its_condition() {
     let fixture = Fixture::new();
     let retry = fixture.attempt("request", Attempt::Repeat);
-    let delete = || poll_once(retry.objects.delete(&retry.bucket, &object_name("a"), &ObjectCondition::Absent));
+    let delete =
+        || poll_once(retry.objects.delete(ObjectPath::new(&retry.bucket, &object_name("a")), &ObjectCondition::Absent));
     assert_eq!(delete().unwrap(), Deletion::Absent);
     fixture.enable();
     assert!(matches!(delete(), Err(ObjectError::Contended)));
@@ -474,7 +476,10 @@ fn page_that_ends_among_markers_can_withhold_their_names() {
     fixture.memory.limit_pages(1);
     fixture.put("a", &bytes(1, 0)).unwrap();
     for number in 0..20 {
-        poll_once(fixture.objects.delete(&fixture.bucket, &object_name(&format!("secret{number}")), ALWAYS)).unwrap();
+        poll_once(
+            fixture.objects.delete(ObjectPath::new(&fixture.bucket, &object_name(&format!("secret{number}"))), ALWAYS),
+        )
+        .unwrap();
     }
     for (after, expected) in [("", Some("a")), ("a", None)] {
         let options = ListOptions { after: after.into(), limit: 9, ..ListOptions::default() };
@@ -503,7 +508,12 @@ fn head_holds_two_versions_with_the_largest_tags() {
     let fixture = Fixture::versioned();
     let ids = [0, 1, 2].map(|seed| fixture.add(manifest::INLINE_BYTES_MAX, seed));
     for id in ids.into_iter().rev() {
-        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name("a")), Some(id), largest_tags())).unwrap();
+        poll_once(fixture.objects.set_tags(
+            ObjectPath::new(&fixture.bucket, &object_name("a")),
+            Some(id),
+            largest_tags(),
+        ))
+        .unwrap();
     }
     fixture.add(9, 3);
     for id in ids {
@@ -528,7 +538,8 @@ fn versions_are_deleted_on_a_full_disk() {
 fn unavailable_row_fails_only_the_requests_that_need_it() {
     let fixture = Fixture::versioned();
     let ids = [0, 1, 2].map(|seed| fixture.add(9, seed));
-    let make_unreadable = |id| fixture.memory.set_unreadable(Some(row_address(&fixture.bucket, &object_name("a"), id)));
+    let make_unreadable =
+        |id| fixture.memory.set_unreadable(Some(row_address(ObjectPath::new(&fixture.bucket, &object_name("a")), id)));
     make_unreadable(ids[0]);
     assert!(matches!(poll_once(fixture.open_id(ids[0])), Err(ObjectError::Store(_))));
     make_unreadable(ids[1]);
@@ -540,7 +551,7 @@ fn unavailable_row_fails_only_the_requests_that_need_it() {
 fn undecodable_row_is_never_skipped_and_its_id_deletes_it() {
     let fixture = Fixture::versioned();
     let ids = [0, 1, 2, 3].map(|seed| fixture.add(SIZE, seed));
-    overwrite(&fixture, row_address(&fixture.bucket, &object_name("a"), ids[1]), MALFORMED);
+    overwrite(&fixture, row_address(ObjectPath::new(&fixture.bucket, &object_name("a")), ids[1]), MALFORMED);
     let page = poll_once(fixture.page(9));
     assert_eq!((page.versions.len(), page.undecodable), (3, vec!["a".to_owned()]));
     poll_once(fixture.destroy(ids[3])).unwrap();
@@ -555,7 +566,7 @@ fn undecodable_row_is_never_skipped_and_its_id_deletes_it() {
 fn undecodable_head_is_replaced_only_by_a_delete_of_null() {
     let fixture = Fixture::versioned();
     let ids = [0, 1, 2].map(|seed| fixture.add(SIZE, seed));
-    let head = manifest_address(&fixture.bucket, &object_name("a"));
+    let head = manifest_address(ObjectPath::new(&fixture.bucket, &object_name("a")));
     overwrite(&fixture, head.clone(), NEWER);
     assert!(matches!(poll_once(fixture.destroy(VersionId::NULL)), Err(ObjectError::UndecodableHead(_))));
     overwrite(&fixture, head, MALFORMED);
@@ -570,7 +581,7 @@ fn versions_restored_in_any_order_keep_their_ids_and_stay_below_later_ones() {
     let ids: [VersionId; 3] = ["null", "0100000000000001", "0100000000000002"].map(|id| id.parse().unwrap());
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0], [2, 0, 1]] {
         let fixture = Fixture::versioned();
-        let object = (&fixture.bucket, &object_name("a"));
+        let object = ObjectPath { bucket: &fixture.bucket, name: &object_name("a") };
         for index in order {
             let id = ids[index];
             let snapshot = restore::snapshot(SIZE, &[]);
@@ -597,7 +608,10 @@ fn versioned_overwrite_takes_at_most_four_more_round_trips() {
             let [before, now] = [&plain, &versioned].map(|bucket| bucket.round_trips(bucket.upload("a", zeros(size))));
             assert!(now <= before + 4, "{size} bytes: {now} after {before}");
         }
-        assert_eq!(versioned.round_trips(versioned.objects.open(&versioned.bucket, &object_name("a"))), 1);
+        assert_eq!(
+            versioned.round_trips(versioned.objects.open(ObjectPath::new(&versioned.bucket, &object_name("a")))),
+            1
+        );
     }
 }
 
@@ -675,7 +689,8 @@ fn lifecycle_pass_finishes_an_object_that_is_put_and_tagged_all_the_time() {
             break;
         }
         fixture.add(9, 0);
-        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name("a")), None, largest_tags())).unwrap();
+        poll_once(fixture.objects.set_tags(ObjectPath::new(&fixture.bucket, &object_name("a")), None, largest_tags()))
+            .unwrap();
     }
     assert_eq!(fixture.ids().last(), ids.last());
 }
@@ -723,13 +738,14 @@ proptest! {
         let mut names: BTreeMap<String, Vec<(VersionId, bool)>> = BTreeMap::new();
         for (name, kind) in changes {
             let name = format!("{stem}{name}");
+            let path = ObjectPath { bucket, name: &object_name(&name) };
             let versions = names.entry(name.clone()).or_default();
             if kind == 0 && !versions.is_empty() {
                 let (id, _) = versions.remove(versions.len() / 2);
-                poll_once(objects.delete_version((bucket, &object_name(&name)), id, ALWAYS)).unwrap();
+                poll_once(objects.delete_version(path, id, ALWAYS)).unwrap();
             } else if kind > 1 {
                 versions.push((fixture.put(&name, &bytes(1, 0)).unwrap().version.unwrap(), false));
-            } else if let Ok(Deletion::Marker(id)) = poll_once(objects.delete(bucket, &object_name(&name), ALWAYS)) {
+            } else if let Ok(Deletion::Marker(id)) = poll_once(objects.delete(path, ALWAYS)) {
                 versions.push((id, true));
             }
         }

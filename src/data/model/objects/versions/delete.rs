@@ -12,7 +12,7 @@ use super::{ObjectVersion, VersionId};
 use crate::objects::commit::{Deletion, ObjectCondition};
 use crate::objects::error::ObjectError;
 use crate::objects::invocation::{Target, TargetWrite};
-use crate::objects::names::{BucketName, ObjectName};
+use crate::objects::names::ObjectPath;
 use crate::objects::read::manifest_address;
 use crate::objects::record::FormatError;
 use crate::objects::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of, write_error};
@@ -25,15 +25,14 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// A malformed head counts as the current version with the ID `null`.
     pub async fn delete_version(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         id: VersionId,
         condition: &ObjectCondition,
     ) -> Result<Deletion, StoreError<I>> {
-        let result =
-            self.delete_version_if((bucket, name), id, None, |head| condition.check((bucket, name), head.manifest()));
+        let result = self.delete_version_if(path, id, None, |head| condition.check(path, head.manifest()));
         let result = result.await;
         if matches!(result, Ok(Deletion::Absent) | Err(ObjectError::NoSuchObject(..))) {
-            self.find_bucket(bucket).await?;
+            self.find_bucket(path.bucket).await?;
         }
         result
     }
@@ -41,7 +40,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Destroys one version or marker, unless `check` fails for the head or `deadline` has passed.
     pub(in crate::objects) async fn delete_version_if(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         id: VersionId,
         deadline: Option<Instant>,
         check: impl Fn(&Head) -> Result<(), StoreError<I>> + Send + Sync,
@@ -50,8 +49,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         if has_bug(VersionBug::DeleteNeedsSpace) {
             store = self.clone();
         }
-        let mut target = store.target(manifest_address(bucket, name));
-        let result = store.try_delete_version(&mut target, (bucket, name), id, deadline, &check).await;
+        let mut target = store.target(manifest_address(path));
+        let result = store.try_delete_version(&mut target, path, id, deadline, &check).await;
         let ends_without_write = matches!(
             result,
             Ok(Deletion::Absent) | Err(ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..))
@@ -62,12 +61,12 @@ impl<I: RegisterStore> ObjectStore<I> {
     async fn try_delete_version(
         &self,
         target: &mut Target<'_, I>,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         id: VersionId,
         deadline: Option<Instant>,
         check: &(impl Fn(&Head) -> Result<(), StoreError<I>> + Sync),
     ) -> Result<Deletion, StoreError<I>> {
-        let address = manifest_address(bucket, name);
+        let address = manifest_address(path);
         let (_turn, mut found) = self.take_turn(address.clone(), None).await?;
         for _ in 0..CAS_ATTEMPTS_MAX {
             let revision = revision_of(&found)?;
@@ -77,8 +76,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             };
             check(&head)?;
             // With more steps in sequence than a put, a delete would lose every race on a busy object.
-            let release = self.release_version((bucket, name), &head, id);
-            let (is_settled, released) = join(self.settle((bucket, name), &head, revision), release).await;
+            let release = self.release_version(path, &head, id);
+            let (is_settled, released) = join(self.settle(path, &head, revision), release).await;
             if !is_settled? {
                 found = self.read(address.clone()).await?;
                 continue;
@@ -87,7 +86,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 _ if is_undecodable => None,
                 Ok(None) => {
                     // An earlier attempt may have stopped after its commit.
-                    self.finish_removal((bucket, name), &head, revision).await?;
+                    self.finish_removal(path, &head, revision).await?;
                     return Ok(Deletion::Absent);
                 }
                 // The chunks of an undecodable version are unknown, so they outlive it.
@@ -95,11 +94,11 @@ impl<I: RegisterStore> ObjectStore<I> {
                 version => version?,
             };
             if has_bug(VersionBug::DeleteBypassesHead) && head.current_id() != Some(id) {
-                return self.delete_register(row_address(bucket, name, id)).await.map(|()| Deletion::Removed);
+                return self.delete_register(row_address(path, id)).await.map(|()| Deletion::Removed);
             }
             let current = if is_undecodable || head.current_id() == Some(id) {
-                let rows = RowReader::of_one_object(self, bucket);
-                VersionReader::new(rows, name, Head::default(), head.current_id()).next().await?
+                let rows = RowReader::of_one_object(self, path.bucket);
+                VersionReader::new(rows, path.name, Head::default(), head.current_id()).next().await?
             } else {
                 head.current
             };
@@ -117,7 +116,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 TargetWrite::ConditionFailed(current) => found = current,
                 TargetWrite::Applied(revision) => {
                     // The version is deleted even if this fails. The next writer settles.
-                    drop(self.finish_removal((bucket, name), &new, revision).await);
+                    drop(self.finish_removal(path, &new, revision).await);
                     return Ok(deletion);
                 }
                 TargetWrite::AppliedEarlier(_) => return Ok(deletion),
@@ -130,13 +129,13 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the version `id`, after it has scheduled garbage collection for its chunks (V6).
     async fn release_version(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         head: &Head,
         id: VersionId,
     ) -> Result<Option<ObjectVersion>, StoreError<I>> {
-        let version = self.find_version((bucket, name), head, id).await?;
+        let version = self.find_version(path, head, id).await?;
         if let Some(manifest) = version.as_ref().and_then(|version| version.manifest.as_ref()) {
-            self.release_chunks((bucket, name), manifest, id).await?;
+            self.release_chunks(path, manifest, id).await?;
         }
         Ok(version)
     }
@@ -145,15 +144,15 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// has this revision.
     pub(in crate::objects) async fn finish_removal(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         head: &Head,
         revision: Revision,
     ) -> Result<(), StoreError<I>> {
         if !head.is_versioned || matches!(head.pending, Some(PendingChange::Write(_))) {
             return Ok(());
         }
-        if self.settle((bucket, name), head, revision).await? && head.current.is_none() {
-            let address = manifest_address(bucket, name);
+        if self.settle(path, head, revision).await? && head.current.is_none() {
+            let address = manifest_address(path);
             drop(self.write_if(address, Condition::Revision(revision), Change::Delete).await?);
         }
         Ok(())

@@ -15,7 +15,7 @@ use super::rows::{RowReader, VersionReader};
 use crate::objects::buckets::lifecycle::LifecycleRule;
 use crate::objects::commit::Deletion;
 use crate::objects::error::ObjectError;
-use crate::objects::names::{BucketName, ObjectName};
+use crate::objects::names::{BucketName, ObjectName, ObjectPath};
 use crate::objects::read::manifest_address;
 use crate::objects::store::{ObjectStore, StoreError, revision_of};
 use crate::registers::RegisterStore;
@@ -78,11 +78,12 @@ impl VersionScan {
         rules: &[LifecycleRule],
     ) -> Result<DueVersions, StoreError<I>> {
         let name = &self.name;
+        let path = ObjectPath::new(bucket, name);
         let now = store.items.expiry_time();
-        let found = store.read(manifest_address(bucket, name)).await?;
+        let found = store.read(manifest_address(path)).await?;
         let head = Head::of(&found)?;
         if self.position.is_none() {
-            store.finish_removal((bucket, name), &head, revision_of(&found)?).await?;
+            store.finish_removal(path, &head, revision_of(&found)?).await?;
         }
         let mut due = DueVersions { edits: head.edits, noncurrent: Vec::new(), marker: None, next: None };
         let Some(current) = head.current.clone() else { return Ok(due) };
@@ -153,7 +154,9 @@ impl VersionScan {
                 let is_due = head.edits == edits && (head.current_id() != Some(id) || due.marker == Some(id));
                 if is_due { Ok(()) } else { Err(ObjectError::Contended) }
             };
-            if store.delete_version_if((bucket, &self.name), id, Some(deadline), check).await? == Deletion::Absent {
+            if store.delete_version_if(ObjectPath::new(bucket, &self.name), id, Some(deadline), check).await?
+                == Deletion::Absent
+            {
                 return Err(ObjectError::Contended);
             }
             edits = edits.wrapping_add(1);

@@ -12,7 +12,7 @@ use super::{ObjectVersion, VersionId};
 use crate::objects::error::ObjectError;
 use crate::objects::listing::{BucketUsage, LABEL_BUDGET_BYTES, ListOptions, ListedEntry, ObjectListing, decode_name};
 use crate::objects::manifest::{Manifest, ObjectSummary};
-use crate::objects::names::{BucketName, ObjectName};
+use crate::objects::names::{BucketName, ObjectName, ObjectPath};
 use crate::objects::read::{ObjectInfo, manifest_address};
 use crate::objects::record::FormatError;
 use crate::objects::store::{ObjectStore, StoreError};
@@ -183,7 +183,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             && after.strip_prefix(prefix).is_some_and(|rest| !is_grouped(rest))
             && let Ok(name) = ObjectName::new(after)
         {
-            let address = manifest_address(bucket, &name);
+            let address = manifest_address(ObjectPath::new(bucket, &name));
             let head = self.skip_undecodable(&address, Head::of(&self.read(address.clone()).await?));
             let head = head.unwrap_or_default();
             let latest = head.current_id();

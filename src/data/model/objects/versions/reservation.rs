@@ -28,7 +28,7 @@ use crate::objects::chunking::ByteSource;
 use crate::objects::commit::ObjectCondition;
 use crate::objects::error::ObjectError;
 use crate::objects::manifest::{ObjectDigest, ObjectLabels};
-use crate::objects::names::{BucketName, ObjectName};
+use crate::objects::names::ObjectPath;
 use crate::objects::read::{ObjectInfo, manifest_address};
 use crate::objects::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, write_error};
 use crate::registers::{self, RegisterStore};
@@ -92,7 +92,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// If it succeeds, its version has the announced ID.
     pub async fn put_announcing<S: Into<ObjectDigest>>(
         &self,
-        path: (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         condition: &ObjectCondition,
         labels: ObjectLabels,
         source: impl ByteSource,
@@ -133,13 +133,13 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns `None` if the commit has begun, and thus chooses the ID.
     async fn prepare_announcement(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         reservation: &Reservation,
     ) -> Result<Option<Announcement>, StoreError<I>> {
-        let mut target = self.target(manifest_address(bucket, name));
-        let ((record, _), earlier) = try_join(self.find_record(bucket), target.find_earlier()).await?;
+        let mut target = self.target(manifest_address(path));
+        let ((record, _), earlier) = try_join(self.find_record(path.bucket), target.find_earlier()).await?;
         if let Some(revision) = earlier {
-            let version = self.find_committed((bucket, name), revision).await?.and_then(|info| info.version);
+            let version = self.find_committed(path, revision).await?.and_then(|info| info.version);
             return Ok(Some(Announcement { version, is_stored: true }));
         }
         if record.versioning == Versioning::Disabled {
@@ -149,13 +149,13 @@ impl<I: RegisterStore> ObjectStore<I> {
             return Ok(None);
         }
         reservation.has_started.store(true, Ordering::Relaxed);
-        let version = Some(self.reserve_id((bucket, name)).await?);
+        let version = Some(self.reserve_id(path).await?);
         Ok(reservation.id.set(version).is_ok().then_some(Announcement { version, is_stored: false }))
     }
 
     /// Returns a new ID that is greater than those of all existing versions.
-    async fn reserve_id(&self, (bucket, name): (&BucketName, &ObjectName)) -> Result<VersionId, StoreError<I>> {
-        let address = manifest_address(bucket, name);
+    async fn reserve_id(&self, path: ObjectPath<'_>) -> Result<VersionId, StoreError<I>> {
+        let address = manifest_address(path);
         let (_turn, mut found) = self.take_turn(address.clone(), None).await?;
         for _ in 0..CAS_ATTEMPTS_MAX {
             let bumped = if found.versions.is_empty() {
@@ -178,22 +178,22 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Describes the version that the commit with this revision has added, if it exists and can be identified.
     pub(in crate::objects) async fn find_committed(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         revision: Revision,
     ) -> Result<Option<ObjectInfo>, StoreError<I>> {
-        let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
+        let head = Head::of(&self.read(manifest_address(path)).await?)?;
         let is_versioned = head.is_versioned;
         let id = VersionId::of_commit(revision);
-        let mut found = self.find_version((bucket, name), &head, id).await?;
+        let mut found = self.find_version(path, &head, id).await?;
         if found.is_none() {
             // The version has a reserved ID, or is `null` because versioning was enabled between the attempts.
-            let mut older = VersionReader::new(RowReader::of_one_object(self, bucket), name, head, Some(id));
+            let mut older = VersionReader::new(RowReader::of_one_object(self, path.bucket), path.name, head, Some(id));
             let is_committed = |version: &ObjectVersion| version.write_time.to_bits() == revision.as_u64();
             found = match older.next().await {
                 Err(ObjectError::UndecodableVersion(..)) => None,
                 next => next?.filter(is_committed),
             };
         }
-        Ok(found.and_then(|found| ObjectInfo::of(name, found, is_versioned)))
+        Ok(found.and_then(|found| ObjectInfo::of(path.name, found, is_versioned)))
     }
 }

@@ -28,7 +28,7 @@ use crate::item_store::ScanStore;
 use crate::objects::error::ObjectError;
 use crate::objects::gc_record::VersionSearch;
 use crate::objects::manifest::{MANIFEST_BYTES_MAX, Manifest};
-use crate::objects::names::{BucketName, ObjectName};
+use crate::objects::names::{BucketName, ObjectName, ObjectPath};
 use crate::objects::read::{manifest_address, object_at};
 use crate::objects::record::{self, FormatError};
 use crate::objects::store::{ObjectStore, StoreError, if_unchanged, successor, with_sort_key};
@@ -83,8 +83,9 @@ pub(in crate::objects) fn first_row_address(bucket: &BucketName) -> Address {
     Address::new(VERSIONS_TABLE.into(), bucket.to_key(), Bytes::new()).expect("a bucket name is a valid key")
 }
 
-pub(in crate::objects) fn row_address(bucket: &BucketName, name: &ObjectName, id: VersionId) -> Address {
-    with_sort_key(&first_row_address(bucket), row_key(&stem(name), id)).expect("the name was shortened to fit")
+pub(in crate::objects) fn row_address(path: ObjectPath<'_>, id: VersionId) -> Address {
+    with_sort_key(&first_row_address(path.bucket), row_key(&stem(path.name), id))
+        .expect("the name was shortened to fit")
 }
 
 /// Decodes and validates the row of the version `id`.
@@ -145,12 +146,12 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the version or marker `id` of an object, or else the current one, if it exists.
     pub async fn read_version(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         id: Option<VersionId>,
     ) -> Result<Option<ObjectVersion>, StoreError<I>> {
-        let head = Head::of(&self.read(manifest_address(bucket, name)).await?).map_err(ObjectError::UndecodableHead)?;
+        let head = Head::of(&self.read(manifest_address(path)).await?).map_err(ObjectError::UndecodableHead)?;
         match id {
-            Some(id) => self.find_version((bucket, name), &head, id).await,
+            Some(id) => self.find_version(path, &head, id).await,
             None => Ok(head.current),
         }
     }
@@ -158,7 +159,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the version `id` of the object whose head was just read.
     pub(in crate::objects) async fn find_version(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         head: &Head,
         id: VersionId,
     ) -> Result<Option<ObjectVersion>, StoreError<I>> {
@@ -171,7 +172,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         if !head.may_have_rows() {
             return Ok(None);
         }
-        let address = row_address(bucket, name, id);
+        let address = row_address(path, id);
         let found = self.read(address.clone()).await?;
         found.versions.first().map(|row| self.decode_reporting(&address, id, row)).transpose()
     }
@@ -179,7 +180,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the version that uses the chunks of `upload`, of the object whose head was just read.
     pub(in crate::objects) async fn find_reference(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         head: Head,
         upload: u128,
         search: VersionSearch,
@@ -190,7 +191,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let id = match search {
             VersionSearch::Only(id) => id,
             VersionSearch::Since(floor) => {
-                let mut versions = VersionReader::new(RowReader::of_one_object(self, bucket), name, head.clone(), None);
+                let mut versions =
+                    VersionReader::new(RowReader::of_one_object(self, path.bucket), path.name, head.clone(), None);
                 while let Some(version) = versions.next().await?.filter(|version| version.id >= floor) {
                     if version.references(upload) {
                         return Ok(Some(version));
@@ -199,7 +201,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 VersionId::NULL
             }
         };
-        Ok(self.find_version((bucket, name), &head, id).await?.filter(|found| found.references(upload)))
+        Ok(self.find_version(path, &head, id).await?.filter(|found| found.references(upload)))
     }
 
     fn decode_reporting(
@@ -218,7 +220,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// the head again.
     pub(in crate::objects) async fn settle(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         head: &Head,
         revision: Revision,
     ) -> Result<bool, StoreError<I>> {
@@ -227,7 +229,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             return Ok(true);
         }
         // Settling changes no version, so the outcome of the caller's request stays known.
-        self.apply_pending((bucket, name), pending, revision).await.map_err(|error| match error {
+        self.apply_pending(path, pending, revision).await.map_err(|error| match error {
             ObjectError::OutcomeUnknown(cause) => ObjectError::Store(cause),
             error => error,
         })
@@ -235,11 +237,11 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     async fn apply_pending(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
+        path: ObjectPath<'_>,
         pending: &PendingChange,
         revision: Revision,
     ) -> Result<bool, StoreError<I>> {
-        let address = row_address(bucket, name, pending.id());
+        let address = row_address(path, pending.id());
         let value = pending.version().map(record::encode);
         let is_settled = |row: &GetReply| row.versions.first().map(|stored| &stored.value) == value.as_ref();
         let row = self.read(address.clone()).await?;
@@ -249,12 +251,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         // A leftover upload record would let a repeated completion give a second version the same chunks. Until now,
         // the completion found the upload in the head.
         let multipart = pending.version().and_then(|version| version.manifest.as_ref()?.multipart_upload());
-        let mut end_upload = multipart.map(|upload| self.end_upload((bucket, name), upload));
+        let mut end_upload = multipart.map(|upload| self.end_upload(path, upload));
         if has_bug(VersionBug::KeepUploadOfRow) {
             end_upload = None;
         }
         // The row may differ because a later change was settled. If the head is unchanged, it does not.
-        let (head, ended) = join(self.read(manifest_address(bucket, name)), OptionFuture::from(end_upload)).await;
+        let (head, ended) = join(self.read(manifest_address(path)), OptionFuture::from(end_upload)).await;
         ended.transpose()?;
         let change = value.clone().map_or(Change::Delete, Change::put);
         if has_bug(VersionBug::NoSecondHeadRead) {
@@ -272,12 +274,8 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Returns a reader of all versions of an object, given the item of its head. It reads no head, so with the head
     /// from a snapshot, it returns the versions of that instant.
-    pub fn versions_of(
-        &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        head: &Version,
-    ) -> Result<VersionReader<'_, I>, FormatError> {
-        Ok(VersionReader::new(RowReader::of_one_object(self, bucket), name, Head::decode(head)?, None))
+    pub fn versions_of(&self, path: ObjectPath<'_>, head: &Version) -> Result<VersionReader<'_, I>, FormatError> {
+        Ok(VersionReader::new(RowReader::of_one_object(self, path.bucket), path.name, Head::decode(head)?, None))
     }
 }
 
