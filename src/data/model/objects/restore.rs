@@ -115,14 +115,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<(), StoreError<I>> {
         snapshot.validate().map_err(ObjectError::InvalidSnapshot)?;
         let mut source = SizedSource::new(source, snapshot.size);
-        let labels = snapshot.labels.clone();
-        let original = Some(Original { write_time: snapshot.write_time, id });
+        let original = Original { write_time: snapshot.write_time, id };
         if snapshot.part_sizes.is_empty() {
-            let source = source.take(snapshot.size);
-            let etag = || Ok(snapshot.etag.clone());
-            return self.put_as(path, condition, labels, source, etag, original).await.map(drop);
+            return self.put_restored(path, condition, snapshot, source.take(snapshot.size), original).await;
         }
-        let upload = self.start_upload(path, labels, None, original).await?;
+        let upload = self.start_upload(path, snapshot.labels.clone(), None, Some(original)).await?;
         let restored = self.restore_parts(path, upload, condition, snapshot, source, original).await;
         // An abort would fence the manifest while the cluster is failing, and might not get to record that tombstone.
         // If this fails too, object GC abandons the idle upload.
@@ -213,7 +210,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         condition: &ObjectCondition,
         snapshot: &ObjectSnapshot,
         mut source: SizedSource<impl ByteSource>,
-        original: Option<Original>,
+        original: Original,
     ) -> Result<(), StoreError<I>> {
         let mut selected = Vec::new();
         for (number, size) in (1..).zip(&snapshot.part_sizes) {
@@ -221,7 +218,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             selected.push(PartSelection { number, etag: Some(part.etag) });
         }
         let digest = ObjectDigest { part_checksums: snapshot.part_checksums.clone(), ..snapshot.etag.clone().into() };
-        self.complete_as(path, upload, condition, &selected, |_| Ok(digest), original).await.map(drop)
+        self.complete_as(path, upload, condition, &selected, |_| Ok(digest), Some(original)).await.map(drop)
     }
 }
 

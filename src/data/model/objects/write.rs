@@ -8,8 +8,13 @@
 //! 5. Keep the bucket from being deleted, unless the commit has, and meanwhile delete the upload record. A node replies
 //!    without waiting for that delete. If it is lost, object GC finds the record, and keeps the referenced chunks.
 //!
-//! A small object is stored inline and has no upload record. A put that fails abandons its upload, so that its chunks
-//! do not stay until object GC finds the upload idle.
+//! `put_body` chooses one of three cases by the size of the first chunk:
+//!
+//! - `put_inline` stores a small object in its manifest, so it needs neither chunks nor an upload record.
+//! - `put_one_chunk` and `put_streamed` differ only in step 2, and share the later steps in `put_upload`.
+//!
+//! A restore starts in `put_restored`, and then takes the same steps. A put that fails abandons its upload, so that its
+//! chunks do not stay until object GC finds the upload idle.
 //!
 //! A reader sees either the old or the new object, because the manifest is a single item and chunks are never
 //! overwritten.
@@ -27,6 +32,7 @@ use quorate_protocol::types::Address;
 use quorate_protocol::wire::{GetReply, WriteMode};
 
 use super::buckets::BucketRecord;
+use super::buckets::config::BucketGeneration;
 use super::chunking::{ByteSource, Chunker};
 use super::commit::{Commit, CommitOutcome, Committed, ObjectCondition, Original};
 use super::error::ObjectError;
@@ -34,6 +40,7 @@ use super::extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, chunk_address};
 use super::manifest::{DIGEST_BYTES_MAX, INLINE_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels};
 use super::names::ObjectPath;
 use super::read::{ObjectInfo, manifest_address};
+use super::restore::ObjectSnapshot;
 use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, upload_address};
 use super::versions::head::Head;
@@ -92,6 +99,58 @@ impl<E> ChunkWrites<'_, E> {
     }
 }
 
+/// A put whose bucket has been found.
+struct Put<'a> {
+    path: ObjectPath<'a>,
+    condition: &'a ObjectCondition,
+    bucket_record: BucketRecord,
+    generation: BucketGeneration,
+    /// The identity to keep, if the put is a restore.
+    original: Option<Original>,
+}
+
+impl Put<'_> {
+    /// Returns the manifest of the new object, which still lacks its digest.
+    fn manifest(&self, size: u64, labels: ObjectLabels, content: ManifestContent) -> Manifest {
+        let is_unconditional = *self.condition == ObjectCondition::None;
+        Manifest { size, etag: String::new(), labels, content, is_unconditional, generation: Some(self.generation) }
+    }
+
+    /// Returns a manifest that holds `data`, unless that would leave no room for the digest.
+    fn inline_manifest(&self, labels: &ObjectLabels, data: &Bytes) -> Option<Manifest> {
+        if data.len() >= INLINE_BYTES_MAX {
+            return None;
+        }
+        let manifest = self.manifest(data.len() as u64, labels.clone(), ManifestContent::Inline(data.clone()));
+        (manifest.encode().len() + DIGEST_BYTES_MAX <= INLINE_BYTES_MAX).then_some(manifest)
+    }
+
+    fn commit<'a>(&'a self, manifest: &'a Manifest) -> Commit<'a> {
+        Commit::new(self.path, self.condition, Some(manifest), self.original).with_record(self.bucket_record)
+    }
+}
+
+/// The labels and bytes of an object that is stored in chunks.
+struct PutBody<S, D> {
+    labels: ObjectLabels,
+    /// The first chunk, which has already been read.
+    first: Bytes,
+    rest: Chunker<S>,
+    digest: D,
+}
+
+/// The `digest` argument of [`ObjectStore::put`].
+trait DigestFn: FnOnce() -> io::Result<ObjectDigest> + Send {}
+
+impl<F: FnOnce() -> io::Result<ObjectDigest> + Send> DigestFn for F {}
+
+/// Adds the ETag and the checksums to `manifest`.
+fn with_digest(mut manifest: Manifest, digest: ObjectDigest) -> Manifest {
+    manifest.etag = digest.etag;
+    manifest.labels.headers.extend(digest.headers);
+    manifest
+}
+
 impl<I: RegisterStore> ObjectStore<I> {
     /// Stores an object if `condition` holds, replacing any object with the same name.
     ///
@@ -106,49 +165,102 @@ impl<I: RegisterStore> ObjectStore<I> {
         digest: impl FnOnce() -> io::Result<S> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
         labels.validate()?;
-        self.put_as(path, condition, labels, source, digest, None).await
+        let put = self.start_put(path, condition).await?;
+        self.put_body(&put, labels, source, digest).await
     }
 
-    /// Stores an object whose labels are already validated. A restore passes the `original`.
-    pub(super) async fn put_as<S: Into<ObjectDigest>>(
+    /// Stores an object of a backup, whose labels are already validated, with the identity that it had.
+    pub(super) async fn put_restored(
         &self,
         path: ObjectPath<'_>,
         condition: &ObjectCondition,
-        mut labels: ObjectLabels,
+        snapshot: &ObjectSnapshot,
+        source: impl ByteSource,
+        original: Original,
+    ) -> Result<(), StoreError<I>> {
+        let put = Put { original: Some(original), ..self.start_put(path, condition).await? };
+        self.put_body(&put, snapshot.labels.clone(), source, || Ok(snapshot.etag.clone())).await.map(drop)
+    }
+
+    /// Finds the bucket of a put.
+    async fn start_put<'a>(
+        &self,
+        path: ObjectPath<'a>,
+        condition: &'a ObjectCondition,
+    ) -> Result<Put<'a>, StoreError<I>> {
+        let (bucket_record, generation) = self.find_record(path.bucket).await?;
+        Ok(Put { path, condition, bucket_record, generation, original: None })
+    }
+
+    /// Reads the first chunk of the body, whose size decides how the object is stored.
+    async fn put_body<S: Into<ObjectDigest>>(
+        &self,
+        put: &Put<'_>,
+        labels: ObjectLabels,
         source: impl ByteSource,
         digest: impl FnOnce() -> io::Result<S> + Send,
-        original: Option<Original>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let (bucket_record, generation) = self.find_record(path.bucket).await?;
-        let generation = Some(generation);
-        let mut chunks = Chunker::new(source);
-        let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
-        let is_unconditional = *condition == ObjectCondition::None;
-        if first.len() < INLINE_BYTES_MAX {
-            let size = first.len() as u64;
-            let content = ManifestContent::Inline(first.clone());
-            let manifest =
-                Manifest { size, etag: String::new(), labels: labels.clone(), content, is_unconditional, generation };
-            if manifest.encode().len() + DIGEST_BYTES_MAX <= INLINE_BYTES_MAX {
-                let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
-                labels.headers.extend(headers);
-                let manifest = Manifest { etag, labels, ..manifest };
-                let commit = Commit::new(path, condition, Some(&manifest), original);
-                let committed = self.commit(commit.with_record(bucket_record)).await?;
-                self.keep_bucket(path, committed).await?;
-                return self.committed_info(path, manifest, committed).await;
-            }
+        let mut rest = Chunker::new(source);
+        let first = rest.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
+        let digest = || digest().map(Into::into);
+        if let Some(manifest) = put.inline_manifest(&labels, &first) {
+            self.put_inline(put, manifest, digest).await
+        } else if first.len() < CHUNK_BYTES {
+            self.put_one_chunk(put, PutBody { labels, first, rest, digest }).await
+        } else {
+            self.put_streamed(put, PutBody { labels, first, rest, digest }).await
         }
+    }
+
+    /// Stores an object whose bytes are in `manifest`.
+    async fn put_inline(
+        &self,
+        put: &Put<'_>,
+        manifest: Manifest,
+        digest: impl DigestFn,
+    ) -> Result<ObjectInfo, StoreError<I>> {
+        let manifest = with_digest(manifest, digest().map_err(ObjectError::Source)?);
+        let committed = self.commit(put.commit(&manifest)).await?;
+        self.keep_bucket(put.path, committed).await?;
+        self.committed_info(put.path, manifest, committed).await
+    }
+
+    /// Stores an object whose body has ended within its first chunk. The head is read while the upload is recorded.
+    async fn put_one_chunk(
+        &self,
+        put: &Put<'_>,
+        body: PutBody<impl ByteSource, impl DigestFn>,
+    ) -> Result<ObjectInfo, StoreError<I>> {
+        let mut upload = self.new_upload(put.path, 1);
+        let address = upload_address(put.path, upload.id);
+        let record = self.create_register(address.clone(), upload.encode());
+        let (recorded, head) = join(record, self.read(manifest_address(put.path))).await;
+        recorded?;
+        // A small put learns the floor from its early read, and is not delayed to get it into its record.
+        if let Ok(found) = &head {
+            upload.version_floor = self.version_floor_of(found, put.original);
+        }
+        self.put_upload(put, body, &upload, address, Some(head)).await
+    }
+
+    /// Stores an object whose body may still be arriving. The commit reads the head once the body has ended.
+    async fn put_streamed(
+        &self,
+        put: &Put<'_>,
+        body: PutBody<impl ByteSource, impl DigestFn>,
+    ) -> Result<ObjectInfo, StoreError<I>> {
+        let mut upload = self.new_upload(put.path, RESERVED_INITIAL);
+        upload.version_floor = self.read_version_floor(put.path, put.bucket_record, put.original).await?;
+        let address = upload_address(put.path, upload.id);
+        self.create_register(address.clone(), upload.encode()).await?;
+        self.put_upload(put, body, &upload, address, None).await
+    }
+
+    /// Returns a new upload with room for `reserved` chunks, and without a version floor.
+    fn new_upload(&self, path: ObjectPath<'_>, reserved: u32) -> Upload {
         let id = self.items.random_id();
         let now = self.items.now().as_millis();
-        let has_ended = first.len() < CHUNK_BYTES;
-        let reserved = if has_ended { 1 } else { RESERVED_INITIAL };
-        // A small put learns the floor from its early read, and is not delayed to get it into its record.
-        let version_floor = match has_ended {
-            true => VersionId::NULL,
-            false => self.read_version_floor(path, bucket_record, original).await?,
-        };
-        let mut upload = Upload {
+        Upload {
             name: path.name.to_string(),
             id,
             created: now,
@@ -156,38 +268,52 @@ impl<I: RegisterStore> ObjectStore<I> {
             reserved,
             multipart: None,
             checksum: None,
-            version_floor,
-        };
-        let address = upload_address(path, id);
-        let early_read = OptionFuture::from(has_ended.then(|| self.read(manifest_address(path))));
-        let (recorded, known) = join(self.create_register(address.clone(), upload.encode()), early_read).await;
-        recorded?;
-        if let Some(Ok(found)) = &known {
-            upload.version_floor = self.version_floor_of(found, original);
+            version_floor: VersionId::NULL,
         }
-        let mut lease = UploadLease { address, extent: id, reserved, touched: now };
+    }
+
+    /// Writes the chunks of an upload whose record is at `address`, and commits them or else abandons the upload.
+    ///
+    /// `head` is the result of reading the head, if the caller has done that.
+    async fn put_upload(
+        &self,
+        put: &Put<'_>,
+        body: PutBody<impl ByteSource, impl DigestFn>,
+        upload: &Upload,
+        address: Address,
+        head: Option<Result<GetReply, StoreError<I>>>,
+    ) -> Result<ObjectInfo, StoreError<I>> {
+        let mut lease = UploadLease { address, extent: upload.id, reserved: upload.reserved, touched: upload.touched };
         let record = |reserved, touched| Upload { touched, reserved, ..upload.clone() }.encode();
         let committed = async {
-            let known = known.transpose()?;
-            let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
-            let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
-            labels.headers.extend(headers);
-            let content = ManifestContent::Extent(id);
-            let manifest = Manifest { size, etag, labels, content, is_unconditional, generation };
-            let commit = Commit::new(path, condition, Some(&manifest), original).with_record(bucket_record);
-            match self.commit_after(writes.finish(), known, commit).await {
+            let head = head.transpose()?;
+            let (size, mut writes) = self.write_extent(body.first, body.rest, &mut lease, &record).await?;
+            let digest = (body.digest)().map_err(ObjectError::Source)?;
+            let manifest = with_digest(put.manifest(size, body.labels, ManifestContent::Extent(upload.id)), digest);
+            match self.commit_after(writes.finish(), head, put.commit(&manifest)).await {
                 Err(error @ (ObjectError::Store(_) | ObjectError::UndecodableHead(_))) => Err(error),
                 outcome => Ok((manifest, outcome)),
             }
         };
-        let (manifest, outcome) = match Box::pin(committed).await {
-            Ok(committed) => committed,
+        match Box::pin(committed).await {
+            Ok((manifest, outcome)) => self.finish_upload(put.path, lease.address, manifest, outcome).await,
             Err(error) => {
                 let upload = Upload { reserved: lease.reserved, ..upload.clone() };
-                self.clean_up(self.abandon_if(path.bucket, &upload, lease.address, Condition::Present)).await;
-                return Err(error);
+                self.clean_up(self.abandon_if(put.path.bucket, &upload, lease.address, Condition::Present)).await;
+                Err(error)
             }
-        };
+        }
+    }
+
+    /// Ends a put after the commit of `manifest`. Releases chunks that may be unreferenced, deletes the upload record
+    /// at `address`, and keeps the bucket.
+    async fn finish_upload(
+        &self,
+        path: ObjectPath<'_>,
+        address: Address,
+        manifest: Manifest,
+        outcome: Result<Committed, StoreError<I>>,
+    ) -> Result<ObjectInfo, StoreError<I>> {
         // A failed cleanup does not change the outcome. It leaves the upload record, which object GC will find.
         let is_finished = match outcome {
             Ok(Committed { outcome: CommitOutcome::Written(_), .. }) => true,
@@ -203,7 +329,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             Err(_) => false,
         };
         let store = self.clone();
-        let delete_record = async move { drop(store.delete_register(lease.address).await) };
+        let delete_record = async move { drop(store.delete_register(address).await) };
         let delete_record = OptionFuture::from(is_finished.then(|| self.items.run_cleanup(delete_record)));
         let keep = outcome.as_ref().ok().map(|committed| self.keep_bucket(path, *committed));
         let (_, kept) = join(delete_record, OptionFuture::from(keep)).await;
