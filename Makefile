@@ -64,45 +64,59 @@ run: ## start three local nodes; ARGS go to `quorate dev`
 	install -D "$(TARGET)/debug/quorate" target/quorate
 	exec target/quorate dev $(ARGS)
 
+# Runs the stages of a tier, except for those in OMIT, which `.ci/run` schedules itself: $(call stages,TARGET...)
+OMIT :=
+stages = .ci/stages $@ $(filter-out $(OMIT),$(1))
+
 test: ## unit tests, quick process tests and 105 simulated clusters
 	@.ci/preflight disk 6
-	.ci/stages $@ deps-run build-shared process seeds build-unit unit
-
-LINTS := lint book deny clippy
-# No deadline of these checks depends on the load, so `.ci/run` gives them the time that the other tests leave idle.
-IDLE_CHECKS := sim-checks models doctest doc
+	$(call stages,deps-run build-shared process seeds unit)
 
 check: ## lints, documentation, injected bugs, models and fresh seeds
 	@.ci/preflight disk 8
-	.ci/stages $@ deps-run $(LINTS) $(IDLE_CHECKS)
+	$(call stages,deps-run lint book deny clippy sim-checks models doc)
 
 test-system: ## chaos, third-party clients and containers; needs root
 	@.ci/preflight disk 8
-	.ci/stages $@ deps-system build-shared process-system
-
-# For `.ci/run`: the start of `test`, the checks that it runs in the background, and the rest of the other two tiers.
-test-build:
-	@.ci/preflight disk 6
-	.ci/stages $@ deps-run build-shared
-
-check-idle:
-	@chrt --idle 0 make --keep-going $(IDLE_CHECKS)
-
-check-rest:
-	@.ci/preflight disk 8
-	.ci/stages $@ deps-system $(LINTS) process-system
+	$(call stages,deps-system build-shared process-system)
 
 sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 30'
 	@cargo build $(SHARED) --bin quorate-sim
 	exec "$(TARGET)/debug/quorate-sim" $(ARGS)
 
-soak: soak-$(or $(SUITE),system) ## long tests; SUITE=system, s3, dynamodb, mixed, unattended, upgrade or manifests
+MINUTES ?= 60
 
-bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, alternatives, etcd, dynamo, sites, moves, costs or large
+soak: ## long tests; SUITE=system, s3, dynamodb, mixed, unattended, upgrade or manifests
+	@suite='$(or $(SUITE),system)'
+	case $$suite in
+	system)
+	  make deps deps-system deps-go
+	  $(TEST) $(SHARED) --test sim -- --ignored $(call filtered,soak)
+	  cargo test $(RELEASE) --test it --quiet -- $(FILTER)
+	  $(call nextest,$(RELEASE) --no-tests warn,\(system\|soak\)) ;;
+	s3 | dynamodb)
+	  .ci/deps $$suite
+	  clients=$$(.ci/deps $$suite-path)
+	  export "$${suite^^}_CLIENTS=$$clients" PATH="$$clients/bin:$$PATH"
+	  $(call nextest,$(SHARED) --profile clients,soak-$(SUITE)) ;;
+	mixed | unattended)
+	  make deps
+	  MINUTES=$(MINUTES) cargo test $(RELEASE) --test it -- --ignored --nocapture $(call tier,soak-$(SUITE)) ;;
+	upgrade)
+	  .ci/deps previous
+	  export PREVIOUS_QUORATE="$$(.ci/deps previous-path)"
+	  cargo test $(SHARED) --test it -- --ignored --nocapture $(call tier,soak-upgrade) ;;
+	manifests)
+	  .ci/deps manifests
+	  cargo build $(SHARED) --bin quorate
+	  PATH="$$(.ci/deps manifests-path):$$PATH" tests/manifests "$(TARGET)/debug/quorate" ;;
+	*)
+	  echo "there is no suite \"$$suite\"; \`make help\` lists them" >&2
+	  exit 1 ;;
+	esac
 
-soak-% bench-%:
-	@echo 'there is no suite "$*"; `make help` lists them' >&2
-	exit 1
+bench: ## benchmarks; SUITE=load, ycsb, alternatives, etcd, dynamo, sites, moves, costs or large
+	@exec tests/bench/run $(or $(SUITE),load) $(if $(filter moves,$(SUITE)),$(call tier,bench-moves),$(ARGS))
 
 build: build-release ## `quorate` and `quorate-sim` for production, in target/release
 	cargo build --release $(LOCKED) --package quorate-sim
@@ -167,7 +181,7 @@ build-release: deps
 
 # The stages of the tiers. Each can be run alone; FILTER selects tests by name, and ARGS go to the test runner.
 
-build-shared process seeds build-unit unit clippy doc doctest models sim-checks: deps-run
+build-shared process seeds unit clippy doc models sim-checks: deps-run
 
 build-shared:
 	cargo test $(SHARED) --test it --test tidy --test sim --no-run
@@ -182,9 +196,6 @@ process:
 
 seeds:
 	$(TEST) $(SHARED) --test sim --quiet -- $(FILTER) $(ARGS)
-
-build-unit:
-	cargo test $(UNIT) --no-run
 
 unit:
 	$(TEST) $(UNIT) $(KEEP_GOING) --quiet -- $(FILTER) $(ARGS)
@@ -202,8 +213,6 @@ clippy:
 
 doc:
 	RUSTDOCFLAGS='-D warnings' cargo doc $(LOCKED) --workspace --no-deps
-
-doctest:
 	cargo test $(LOCKED) --workspace --doc --quiet
 
 models:
@@ -243,38 +252,6 @@ process-system: deps-system
 	fi
 	$(call nextest,$(SHARED),system)
 
-# The suites of `make soak`.
-
-soak-system: deps deps-system deps-go
-	@$(TEST) $(SHARED) --test sim -- --ignored $(call filtered,soak)
-	cargo test $(RELEASE) --test it --quiet -- $(FILTER)
-	$(call nextest,$(RELEASE) --no-tests warn,\(system\|soak\))
-
-soak-s3: deps-s3
-	@export S3_CLIENTS="$$(.ci/deps s3-path)"
-	export PATH="$$S3_CLIENTS/bin:$$PATH"
-	$(call nextest,$(SHARED) --profile clients,soak-s3)
-
-soak-dynamodb: deps-dynamodb
-	@export DYNAMODB_CLIENTS="$$(.ci/deps dynamodb-path)"
-	export PATH="$$DYNAMODB_CLIENTS/bin:$$PATH"
-	$(call nextest,$(SHARED) --profile clients,soak-dynamodb)
-
-MINUTES ?= 60
-
-soak-mixed soak-unattended: deps
-	@MINUTES=$(MINUTES) cargo test $(RELEASE) --test it -- --ignored --nocapture $(call tier,$@)
-
-soak-upgrade: deps-previous
-	@PREVIOUS_QUORATE="$$(.ci/deps previous-path)" cargo test $(SHARED) --test it -- --ignored --nocapture $(call tier,$@)
-
-soak-manifests: deps-manifests
-	cargo build $(SHARED) --bin quorate
-	export PATH="$$(.ci/deps manifests-path):$$PATH"
-	tests/manifests "$(TARGET)/debug/quorate"
-
-# Fuzzing.
-
 FUZZ_TARGETS ?= $(notdir $(wildcard tests/fuzz/corpus/*))
 FUZZ_SECONDS ?= 300
 # An input may take 5 seconds, and may be as long as a value. The targets limit their own allocations.
@@ -294,39 +271,3 @@ fuzz: deps-fuzz ## fuzz the decoders of FUZZ_TARGETS for FUZZ_SECONDS each
 	    -entropic_scale_per_exec_time=1 -artifact_prefix="$$out/failures/$$target-" $(ARGS) \
 	    "$$out/corpus/$$target" "corpus/$$target"
 	done
-
-# The suites of `make bench`. NEW_QUORATE names another server to measure.
-
-SERVER := $(or $(NEW_QUORATE),$(TARGET)/release/quorate)
-BUILD_SERVER := $(if $(NEW_QUORATE),,build-release)
-
-bench-load: $(BUILD_SERVER)
-	@mkdir -p target/bench
-	exec "$(SERVER)" bench run --local --out target/bench/report.json --html target/bench/report.html $(ARGS)
-
-bench-ycsb: deps-plots $(BUILD_SERVER)
-	@exec /usr/bin/python3 -B tests/bench/ycsb.py "$(SERVER)" src/docs/images
-
-bench-alternatives: deps-cassandra deps-plots $(BUILD_SERVER)
-	@python3 -B tests/bench/alternatives/main.py "$(SERVER)" "$$(.ci/deps cassandra-path)" $(ARGS) |
-	  /usr/bin/python3 -B tests/bench/alternatives/plot.py src/docs/images/cassandra.png
-
-bench-dynamo: $(BUILD_SERVER)
-	@exec python3 -B tests/bench/dynamo.py "$(SERVER)"
-
-bench-costs: $(BUILD_SERVER)
-	@exec python3 -B tests/bench/costs.py "$(SERVER)"
-
-bench-sites: deps-sites $(BUILD_SERVER)
-	@exec python3 -B tests/bench/sites/main.py "$(SERVER)" $(ARGS)
-
-SCALE := cargo bench $(LOCKED) --package quorate --bench scale --
-
-bench-large: deps deps-plots
-	@$(SCALE) many-bytes many-items $(ARGS) | /usr/bin/python3 -B tests/bench/growth.py src/docs/images/growth.png
-
-bench-etcd: deps deps-etcd
-	@exec $(SCALE) etcd $(ARGS)
-
-bench-moves: deps
-	@cargo test $(RELEASE) --test it -- --ignored --nocapture $(call tier,bench-moves)
