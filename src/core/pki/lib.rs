@@ -40,7 +40,7 @@
 //! | [`secrets`] | Generation of bearer tokens and S3 access keys |
 //! | [`summary`] | Human-readable summaries of certificates and revocation lists |
 //! | [`tls`] | Configurations for rustls and quinn |
-//! | `provider` | The cryptography provider, ring |
+//! | `provider` | The cryptography provider, AWS-LC |
 
 pub mod authority;
 mod chain;

@@ -6,8 +6,7 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-/// Returns the rustls crypto provider with AES-128-GCM preferred. Its first key exchange is X25519MLKEM768, and a
-/// peer that lacks it gets a classical one. Passing the provider explicitly avoids a process-wide default.
+/// Returns the rustls crypto provider with AES-128-GCM preferred. Passing it explicitly avoids a process-wide default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     use aws_lc_rs::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];

@@ -14,8 +14,6 @@ use reqwest::redirect::Policy;
 ///
 /// Unlike the client of `object_store`, it follows no redirect, which would send a session token to another host.
 pub fn http_client(options: &ClientOptions) -> Result<HttpClient, Box<dyn Error + Send + Sync>> {
-    // reqwest uses the default provider of the process. An error means that it is already installed.
-    drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
     let user_agent = concat!("quorate/", env!("CARGO_PKG_VERSION"));
     let mut builder = reqwest::Client::builder().redirect(Policy::none()).http1_only().user_agent(user_agent);
     let option = |key| options.get_config_value(&key);

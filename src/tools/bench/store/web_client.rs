@@ -288,7 +288,7 @@ fn tls_connector(endpoints: &Endpoints) -> Result<TlsConnector, SettingsError> {
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
-        .expect("ring supports the default versions")
+        .expect("the provider supports the default versions")
         .with_root_certificates(roots);
     let config = match &endpoints.client_certificate {
         None => builder.with_no_client_auth(),
