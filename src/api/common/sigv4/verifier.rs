@@ -71,7 +71,7 @@ impl Verifier {
             (None, SignedContent::Text(text)) => {
                 let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.expose().as_bytes());
                 let tag = STANDARD.decode(signature.encoded).unwrap_or_default();
-                hmac::verify(&key, text, &tag).is_ok().then_some(SigningKey(key))
+                hmac::verify(&key, text, &tag).is_ok().then_some(SigningKey(Arc::new(key)))
             }
             (None, SignedContent::Request(_)) => None,
         };
@@ -144,15 +144,17 @@ fn validate_scope(scope: &Scope<'_>, service: AwsService, now: SystemTime) -> Re
 }
 
 /// The key that made a signature. In version 4, it is valid for one day, region and service.
+///
+/// Every request clones it from the cache, and an `hmac::Key` is over a kilobyte in size.
 #[derive(Debug, Clone)]
-pub struct SigningKey(hmac::Key);
+pub struct SigningKey(Arc<hmac::Key>);
 
 impl SigningKey {
     /// Derives the key for `scope`, which has the form `DATE/REGION/SERVICE/aws4_request`.
     pub(super) fn derive(secret: &AccessSecret, scope: &str) -> Self {
         let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
         let root = key(format!("AWS4{}", secret.expose()).as_bytes());
-        Self(scope.split('/').fold(root, |parent, part| key(hmac::sign(&parent, part.as_bytes()).as_ref())))
+        Self(Arc::new(scope.split('/').fold(root, |parent, part| key(hmac::sign(&parent, part.as_bytes()).as_ref()))))
     }
 
     /// Returns whether `signature` is the hexadecimal signature of `message`. The comparison takes constant time.
