@@ -6,10 +6,14 @@
 //! |---|---|---|
 //! | Version | 1.3 only | No peer needs an older one. |
 //! | Certificates | Required on both sides | The identity must be known before the first frame. |
+//! | Key exchange | X25519MLKEM768, or else a classical one | Recorded traffic resists a future quantum computer. |
 //! | Cipher suite | AES-128-GCM first, in server order | Fewest rounds on CPUs with AES instructions. |
 //! | 0-RTT | Off (quinn's constructors enable it) | Early data is replayable and precedes client authentication. |
 //! | Resumption | Off | A resumed session inherits its identity unverified, even after expiry. |
 //! | Key log, SNI | Off | Secrets stay in the process, and host names are not used. |
+//!
+//! A client sends key shares for X25519MLKEM768 and for P-384, which release 0.5.0 prefers, so that neither costs a
+//! further round trip. In QUIC, such a `ClientHello` takes two Initial packets.
 //!
 //! A configuration is immutable. To reload certificates, build a new one and swap it in (`Endpoint::set_server_config`,
 //! `connect_with`). Existing connections keep the old one.

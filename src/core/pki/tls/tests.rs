@@ -8,6 +8,8 @@ use std::time::Duration;
 use quorate_protocol::types::{ClusterId, NodeId};
 use rcgen::ExtendedKeyUsagePurpose;
 use rustls::client::{ClientSessionStore, Tls12ClientSessionValue, Tls13ClientSessionValue};
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768};
 use rustls::{ClientConnection, HandshakeKind, NamedGroup, ServerConnection};
 use rustls_pki_types::ServerName;
 
@@ -68,7 +70,11 @@ fn handshake(client: ClientConfig, server: ServerConfig) -> Result<HandshakeKind
     handshake_shared(&Arc::new(client), &Arc::new(server))
 }
 
-fn handshake_shared(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> Result<HandshakeKind, HandshakeFailure> {
+/// Runs a handshake in memory and returns both ends of the connection.
+fn connect(
+    client: &Arc<ClientConfig>,
+    server: &Arc<ServerConfig>,
+) -> Result<(ClientConnection, ServerConnection), HandshakeFailure> {
     let name = ServerName::try_from(SERVER_NAME).unwrap();
     let mut client = ClientConnection::new(client.clone(), name).unwrap();
     let mut server = ServerConnection::new(server.clone()).unwrap();
@@ -79,6 +85,11 @@ fn handshake_shared(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> R
         client.process_new_packets().map_err(|e| HandshakeFailure::ByClient(e.to_string()))?;
     }
     assert!(!client.is_handshaking() && !server.is_handshaking());
+    Ok((client, server))
+}
+
+fn handshake_shared(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> Result<HandshakeKind, HandshakeFailure> {
+    let (client, server) = connect(client, server)?;
     assert_eq!(client.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
     let suite = client.negotiated_cipher_suite().unwrap().suite();
     assert_eq!(suite, rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
@@ -129,6 +140,69 @@ fn handshake_with_the_expected_node_succeeds_for_every_role() {
             assert_eq!(handshake(client, server_config(&server, ALPN_QUIC).unwrap()), Ok(HandshakeKind::Full));
         }
     }
+}
+
+/// Returns the configuration of each kind of listener, with the ALPN name that it expects.
+fn listener_configs(node: &Credentials) -> [(Arc<ServerConfig>, &'static [u8]); 3] {
+    [
+        (Arc::new(server_config(node, ALPN_QUIC).unwrap()), ALPN_QUIC),
+        (Arc::new(optional_client_auth_server_config(node).unwrap()), ALPN_HTTP),
+        (Arc::new(no_client_auth_server_config(node).unwrap()), ALPN_HTTP),
+    ]
+}
+
+fn negotiated_group(connection: &ClientConnection) -> NamedGroup {
+    connection.negotiated_key_exchange_group().unwrap().name()
+}
+
+#[test]
+fn every_listener_negotiates_the_hybrid_key_exchange_in_one_round_trip() {
+    let authority = authority(CLUSTER);
+    for (server, alpn) in listener_configs(&node(&authority, N1)) {
+        let client = client_config(&client(&authority), alpn, ExpectedNode::Node(N1)).unwrap();
+        let (connection, _) = connect(&Arc::new(client), &server).unwrap();
+        assert_eq!(negotiated_group(&connection), NamedGroup::X25519MLKEM768);
+        assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full));
+    }
+}
+
+#[test]
+fn every_listener_picks_a_classical_key_exchange_only_if_it_must() {
+    let authority = authority(CLUSTER);
+    let credentials = client(&authority);
+    let offers = [vec![X25519], vec![SECP256R1], vec![SECP384R1], vec![X25519, X25519MLKEM768]];
+    for (server, alpn) in listener_configs(&node(&authority, N1)) {
+        for kx_groups in offers.clone() {
+            let expected = kx_groups.last().unwrap().name();
+            let provider = CryptoProvider { kx_groups, ..Arc::unwrap_or_clone(provider()) };
+            let verifier = NodeVerifier { trust: credentials.trust(), expected: ExpectedNode::Node(N1) };
+            let mut client = ClientConfig::builder_with_provider(Arc::new(provider))
+                .with_protocol_versions(&[&rustls::version::TLS13])
+                .unwrap()
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(verifier))
+                .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(credentials.key().clone())));
+            client.alpn_protocols = vec![alpn.to_vec()];
+            let (connection, _) = connect(&Arc::new(client), &server).unwrap();
+            assert_eq!(negotiated_group(&connection), expected);
+        }
+    }
+}
+
+/// Release 0.5.0 has these key exchanges.
+#[test]
+fn client_needs_no_further_round_trip_for_a_classical_server() {
+    let authority = authority(CLUSTER);
+    let provider = CryptoProvider { kx_groups: vec![SECP384R1, X25519, SECP256R1], ..Arc::unwrap_or_clone(provider()) };
+    let server = ServerConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(node(&authority, N1).key().clone())));
+    let client = client_config(&client(&authority), ALPN_HTTP, ExpectedNode::Node(N1)).unwrap();
+    let (connection, _) = connect(&Arc::new(client), &Arc::new(server)).unwrap();
+    assert_eq!(negotiated_group(&connection), NamedGroup::secp384r1);
+    assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full));
 }
 
 #[test]

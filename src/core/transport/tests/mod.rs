@@ -3,8 +3,10 @@
 mod fixture;
 mod frame_stream;
 mod handshake;
+mod key_exchange;
 mod links;
 mod partial_frame;
+mod relay;
 mod rpc_client;
 mod server_session;
 mod session_lifetime;
