@@ -59,14 +59,16 @@ fn member_reconnects_while_a_client_exhausts_its_connection_quota() {
     cluster.assert_running(&[0, 1, 2]);
 }
 
-/// Replays 2,500 packets of unauthenticated peers per second, alternating between `ports`.
-fn replay_packets(packets: Vec<Vec<u8>>, ports: [SocketAddr; 2]) -> Flood {
+/// Replays the Initial packets of 2,500 unauthenticated peers per second, alternating between `ports`.
+fn replay_packets(hellos: Vec<Vec<Vec<u8>>>, ports: [SocketAddr; 2]) -> Flood {
     const BATCH_SIZE: usize = 10;
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind a UDP socket");
     let mut numbers = 0..;
     Flood::start(Duration::from_millis(4), move || {
         for number in numbers.by_ref().take(BATCH_SIZE) {
-            socket.send_to(&packets[number % packets.len()], ports[number % 2]).expect("send a packet");
+            for packet in &hellos[number % hellos.len()] {
+                socket.send_to(packet, ports[number % 2]).expect("send a packet");
+            }
         }
         BATCH_SIZE
     })
@@ -75,16 +77,16 @@ fn replay_packets(packets: Vec<Vec<u8>>, ports: [SocketAddr; 2]) -> Flood {
 #[test]
 #[ignore = "system"]
 fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
-    /// Number of distinct Initial packets. It exceeds a port's handshake permits, each of which is held for seconds.
-    const PACKETS: usize = 5_000;
+    /// Number of distinct attempts. It exceeds a port's handshake permits, each of which is held for seconds.
+    const ATTEMPTS: usize = 5_000;
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = crate::support::cluster::runtime();
     let ports = cluster.quic_ports(0);
     let app = cluster.credentials("app");
-    let packets = runtime.block_on(initial_packets(&app, PACKETS));
+    let packets = runtime.block_on(initial_packets(&app, ATTEMPTS));
     let lines_before = cluster.nodes[0].log().lines().count();
     let flood = replay_packets(packets, ports);
-    flood.wait_for_count(PACKETS);
+    flood.wait_for_count(ATTEMPTS);
     for number in 0..8 {
         for address in ports {
             let mut conn = runtime
@@ -96,11 +98,11 @@ fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
     // A restarted member can also connect.
     cluster.kill_and_restart(2);
     cluster.wait_all_ready();
-    flood.wait_for_count(4 * PACKETS);
+    flood.wait_for_count(4 * ATTEMPTS);
     let lines = cluster.nodes[0].log().lines().count() - lines_before;
     let sent = flood.count();
-    println!("{sent} unauthenticated packets, {lines} log lines");
-    assert!(lines < sent / 100, "{lines} log lines for {sent} packets:\n{}", cluster.nodes[0].log());
+    println!("{sent} unauthenticated attempts, {lines} log lines");
+    assert!(lines < sent / 100, "{lines} log lines for {sent} attempts:\n{}", cluster.nodes[0].log());
     assert!(cluster.http(0).metric("quorate_handshakes_challenged_total") > 0.0);
     drop(flood);
     cluster.assert_running(&[0, 1, 2]);

@@ -76,29 +76,36 @@ pub(crate) fn client_endpoint() -> Endpoint {
     bind((Ipv4Addr::LOCALHOST, 0).into(), None, None).expect("failed to bind a UDP port")
 }
 
-/// Returns the QUIC Initial packets of `count` abandoned connection attempts. They contain no certificate, so an
-/// unauthenticated attacker could send the same packets.
-pub(crate) async fn initial_packets(credentials: &Credentials, count: usize) -> Vec<Vec<u8>> {
+/// Returns the `ClientHello` of each of `count` abandoned connection attempts, as its QUIC Initial packets. They
+/// contain no certificate, so an unauthenticated attacker could send the same packets.
+pub(crate) async fn initial_packets(credentials: &Credentials, count: usize) -> Vec<Vec<Vec<u8>>> {
+    /// The post-quantum key share does not fit in one packet, and a node starts its key exchange only when it has both.
+    const PACKETS_PER_HELLO: usize = 2;
     let sink = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("failed to bind a UDP port");
     let address = sink.local_addr().expect("the socket is bound");
     let crypto = quic_client_config(credentials, ExpectedNode::AnyNode).expect("the credentials are valid");
     let endpoint = client_endpoint();
     let config = client_config(crypto, ConnectionPurpose::Client);
-    let mut packets = BTreeMap::new();
+    let mut hellos = BTreeMap::<_, Vec<_>>::new();
     let mut buffer = vec![0; 2048];
-    while packets.len() < count {
+    for _ in 0..count {
         let connecting = endpoint.connect_with(config.clone(), address, SERVER_NAME).expect("the address is valid");
-        let before = packets.len();
-        while packets.len() == before {
+        loop {
             let length = with_timeout("an Initial packet", sink.recv(&mut buffer)).await.expect("failed to receive");
             // RFC 9000, section 17.2: flags, a four-byte version, then the length and bytes of the destination
             // connection ID. Later packets of the same attempt have the same ID and are ignored.
             let id_bytes = usize::from(buffer[5]);
-            packets.entry(buffer[6..6 + id_bytes].to_vec()).or_insert_with(|| buffer[..length].to_vec());
+            let packets = hellos.entry(buffer[6..6 + id_bytes].to_vec()).or_default();
+            if packets.len() < PACKETS_PER_HELLO {
+                packets.push(buffer[..length].to_vec());
+                if packets.len() == PACKETS_PER_HELLO {
+                    break;
+                }
+            }
         }
         drop(connecting);
     }
-    packets.into_values().collect()
+    hellos.into_values().collect()
 }
 
 impl RawConnection {
