@@ -48,7 +48,7 @@ binary = (prefix / "bin/quorate").read_bytes()
 linked = {crate.decode() for crate in re.findall(rb"/registry/src/[\w.-]+/([\w.+-]+)/src/", binary)}
 assert linked and linked <= set(crates), linked - set(crates)
 names = {it["name"] for it in bom["components"]}
-assert {"rocksdb", "lz4", "zstd", "mimalloc", "libstdc++", "rust-std", "quorate-server"} <= names
+assert {"aws-lc", "rocksdb", "lz4", "zstd", "mimalloc", "libstdc++", "rust-std", "quorate-server"} <= names
 assert not {"bindgen", "proptest", "serde_derive", "quorate-sim"} & names
 PYTHON
 
