@@ -36,11 +36,11 @@ impl Relay {
         tokio::spawn(async move {
             let mut buffer = vec![0; UDP_PAYLOAD_BYTES_MAX.into()];
             let mut client = None;
-            for index in 0.. {
+            loop {
                 let (bytes, from) = socket.recv_from(&mut buffer).await.unwrap();
                 let client = *client.get_or_insert(from);
                 let (sender, to) = if from == server { (Side::Server, client) } else { (Side::Client, server) };
-                let datagram = Datagram { index, sender, bytes };
+                let datagram = Datagram { index: datagrams.lock().len(), sender, bytes };
                 datagrams.lock().push(datagram);
                 if !is_lost(datagram) {
                     socket.send_to(&buffer[..bytes], to).await.unwrap();
