@@ -449,7 +449,7 @@ fn front_ends_read_only_the_corrected_clock() {
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         let raw_clocks = ["SystemTime::now", "UNIX_EPOCH.elapsed", "now_utc", "wall_clock"];
         if is_checked && raw_clocks.iter().any(|call| code.contains(call)) {
-            violations.push(format!("{path}: use `Backend::now`"));
+            violations.push(format!("{path}: use `NodeClock::now`"));
         }
     }
     assert_none(&violations);

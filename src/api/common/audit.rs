@@ -8,7 +8,7 @@ use quorate_protocol::wire::{Failure, FailureCode};
 use quorate_report::audit::AuditRole;
 pub use quorate_report::audit::{AuditEvent, AuditOutcome};
 
-use crate::Backend;
+use crate::AuditSink;
 
 /// An administrative action, as the node derives it from a request.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +30,7 @@ impl Action {
 /// client cannot avoid an entry by disconnecting.
 #[derive(Debug)]
 pub struct PendingActions {
-    backend: Arc<dyn Backend>,
+    sink: Arc<dyn AuditSink>,
     /// The fields that the entries of all actions share.
     event: AuditEvent,
     actions: Vec<Action>,
@@ -39,8 +39,8 @@ pub struct PendingActions {
 
 impl PendingActions {
     /// Starts the actions that `role` requested from the address `source`.
-    pub fn start(backend: Arc<dyn Backend>, role: &Role, source: String, actions: Vec<Action>) -> Self {
-        let mut pending = Self::local(backend, actions);
+    pub fn start(sink: Arc<dyn AuditSink>, role: &Role, source: String, actions: Vec<Action>) -> Self {
+        let mut pending = Self::local(sink, actions);
         (pending.event.role, pending.event.principal) = match role {
             Role::Admin(name) => (AuditRole::Admin, name.to_string()),
             Role::Client(name) => (AuditRole::Client, name.to_string()),
@@ -51,7 +51,7 @@ impl PendingActions {
     }
 
     /// Starts actions that an operator took on the node's machine.
-    pub fn local(backend: Arc<dyn Backend>, actions: Vec<Action>) -> Self {
+    pub fn local(sink: Arc<dyn AuditSink>, actions: Vec<Action>) -> Self {
         let event = AuditEvent {
             role: AuditRole::Local,
             // The name is not valid in a certificate, so no client can have it.
@@ -62,7 +62,7 @@ impl PendingActions {
             outcome: AuditOutcome::Unknown,
             reason: None,
         };
-        Self { time: backend.now(), backend, event, actions }
+        Self { time: sink.audit_time(), sink, event, actions }
     }
 
     /// Records the actions with their outcome.
@@ -89,7 +89,7 @@ impl PendingActions {
 impl Drop for PendingActions {
     fn drop(&mut self) {
         for Action { name, target } in self.actions.drain(..) {
-            self.backend.audit(self.time, AuditEvent { action: name.to_owned(), target, ..self.event.clone() });
+            self.sink.audit(self.time, AuditEvent { action: name.to_owned(), target, ..self.event.clone() });
         }
     }
 }

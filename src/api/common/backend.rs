@@ -1,4 +1,4 @@
-//! The interface through which front ends reach their node.
+//! The interfaces through which front ends reach their node.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -29,11 +29,35 @@ const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
 /// The time for which the record of an abandoned request waits for the steps of its shard.
 const ABANDONED_WAIT: Duration = Duration::from_secs(10);
 
-/// A node's shards, view, clock, access policy and audit log.
-///
-/// The methods that consult the access policy count their denials and fail with `NotAllowed`. If the node's policy may
-/// be outdated, they fail with a retryable code instead.
-pub trait Backend: Debug + Send + Sync {
+/// A whole node, as a front end sees it. A part with a single job holds only the trait for that job.
+pub trait Backend:
+    RequestSubmitter
+    + ClusterView
+    + Authenticator
+    + Authorizer
+    + QuotaMeters
+    + JobHost
+    + AuditSink
+    + RequestSink
+    + ListenerResources
+{
+}
+
+impl<T> Backend for T where
+    T: RequestSubmitter
+        + ClusterView
+        + Authenticator
+        + Authorizer
+        + QuotaMeters
+        + JobHost
+        + AuditSink
+        + RequestSink
+        + ListenerResources
+{
+}
+
+/// The way from a front end to the shards.
+pub trait RequestSubmitter: Debug + Send + Sync {
     /// Admits a request and queues it for the responsible shard. Does not check grants.
     ///
     /// # Errors
@@ -42,7 +66,10 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Like [`Self::submit`], but waits in the client's admission queue while the node is overloaded.
     fn submit_queued<'a>(&'a self, request: &'a ShardRequest<'_>) -> BoxFuture<'a, Result<PendingReply, Failure>>;
+}
 
+/// A node's ID and its view of the cluster.
+pub trait ClusterView: Debug + Send + Sync {
     /// Returns the node's ID.
     fn node(&self) -> NodeId;
 
@@ -51,7 +78,10 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Returns the maximum size of an application's value, in bytes.
     fn value_bytes_max(&self) -> usize;
+}
 
+/// A node's monotonic clock, and its wall clock as the other members correct it.
+pub trait NodeClock: Debug + Send + Sync {
     /// Returns the wall-clock time. If the local clock is known to be wrong, it is corrected by the members' clocks.
     ///
     /// This is the only wall clock of a front end. It can be five minutes off, or more before the members' clocks are
@@ -77,7 +107,10 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Reads the monotonic clock.
     fn instant(&self) -> Instant;
+}
 
+/// The credentials in the access policy, which expire by the [`NodeClock`]. Failures are as in [`Authorizer`].
+pub trait Authenticator: NodeClock {
     /// Returns the principal of a bearer token.
     fn authenticate(&self, token: &str) -> Result<Role, Failure>;
 
@@ -88,7 +121,13 @@ pub trait Backend: Debug + Send + Sync {
     fn is_development(&self) -> bool {
         false
     }
+}
 
+/// The grants in the access policy.
+///
+/// The methods count their denials and fail with `NotAllowed`. If the node's policy may be outdated, they fail with a
+/// retryable code instead.
+pub trait Authorizer: Debug + Send + Sync {
     /// Checks that the access policy is in effect, for a client that needs no token or access key.
     fn require_policy(&self) -> Result<(), Failure>;
 
@@ -97,7 +136,10 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Returns whether `principal` may read `resource`, without counting a denial.
     fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool;
+}
 
+/// The rate quotas and storage quotas.
+pub trait QuotaMeters: Debug + Send + Sync {
     /// Counts one API request toward the rate quota of `principal`. Fails with `Overloaded` if that is used up.
     fn admit_request(&self, principal: &Role) -> Result<(), Failure>;
 
@@ -109,7 +151,10 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Returns the buckets that have a storage quota.
     fn bucket_quotas(&self) -> Vec<BucketName>;
+}
 
+/// The assignment of background jobs to this node, and their results.
+pub trait JobHost: Debug + Send + Sync {
     /// Returns this node's [`JobOwners::rank`] among the members that are alive and connected to it.
     fn job_rank(&self, owners: JobOwners) -> Option<usize>;
 
@@ -118,16 +163,28 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Sets the metric of the latest success for some kinds of background jobs.
     fn record_job_ages(&self, ages: BTreeMap<&'static str, Duration>);
+}
 
-    /// Records an action that was requested at `time`. Front ends use [`crate::audit::PendingActions`].
+/// The audit log. Front ends use it through [`crate::audit::PendingActions`].
+pub trait AuditSink: Debug + Send + Sync {
+    /// Returns the time of an action that is requested now, which is that of [`NodeClock::now`].
+    fn audit_time(&self) -> WallTime;
+
+    /// Records an action that was requested at `time`.
     fn audit(&self, time: WallTime, event: AuditEvent);
+}
 
+/// The logs, traces and hot keys of requests.
+pub trait RequestSink: Debug + Send + Sync {
     /// Takes the record of a finished request.
     fn record_request(&self, record: RequestRecord);
 
     /// Records that a write has found `ahead` others in the queue of its item, for the list of hot keys.
     fn record_write_queue(&self, _address: &Address, _ahead: usize) {}
+}
 
+/// The counters and the memory that all listeners share.
+pub trait ListenerResources: Debug + Send + Sync {
     /// Returns the request counters of all listeners.
     fn counters(&self) -> &HttpCounters;
 

@@ -39,7 +39,10 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::audit::AuditEvent;
 use crate::sigv4::{ALGORITHM, hex_digest};
-use crate::{Backend, BufferKind, ClientIdentity, HttpCounters, NodeMemory, PendingReply, ShardRequest};
+use crate::{
+    AuditSink, Authenticator, Authorizer, BufferKind, ClientIdentity, ClusterView, HttpCounters, JobHost,
+    ListenerResources, NodeClock, NodeMemory, PendingReply, QuotaMeters, RequestSink, RequestSubmitter, ShardRequest,
+};
 
 /// An override for the fake node's next reply.
 #[derive(Debug, Clone)]
@@ -468,9 +471,7 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
     })
 }
 
-impl Backend for FakeBackend {
-    fn record_request(&self, _: crate::request_record::RequestRecord) {}
-
+impl RequestSubmitter for FakeBackend {
     fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure> {
         let mut state = self.state.lock();
         state.clients.push(request.client.clone());
@@ -495,71 +496,53 @@ impl Backend for FakeBackend {
         self.state.lock().queued += 1;
         Box::pin(async { self.submit(request) })
     }
+}
 
+impl ClusterView for FakeBackend {
     fn node(&self) -> NodeId {
         node(1)
     }
 
-    fn now(&self) -> WallTime {
-        self.state.lock().time.unwrap_or_else(wall_clock)
+    fn view(&self) -> Option<Arc<View>> {
+        self.view.clone()
     }
 
-    fn agreed_time(&self) -> Option<WallTime> {
-        Some(self.now())
+    fn value_bytes_max(&self) -> usize {
+        VALUE_BYTES_MAX
+    }
+}
+
+impl NodeClock for FakeBackend {
+    fn now(&self) -> WallTime {
+        self.state.lock().time.unwrap_or_else(wall_clock)
     }
 
     fn is_clock_confirmed(&self) -> bool {
         self.state.lock().time.is_none()
     }
 
+    fn agreed_time(&self) -> Option<WallTime> {
+        Some(self.now())
+    }
+
     fn instant(&self) -> Instant {
         Instant::default().after(self.started.elapsed())
     }
+}
 
-    fn admit_request(&self, _: &Role) -> Result<(), Failure> {
-        if let Some(quota) = &mut self.state.lock().quota {
-            *quota =
-                quota.checked_sub(1).ok_or_else(|| Failure::overloaded("rate quota", Duration::from_millis(10)))?;
-        }
-        Ok(())
-    }
-
-    fn dynamodb_meter(&self, _: &str) -> Option<Arc<crate::StorageMeter>> {
-        None
-    }
-
-    fn bucket_meter(&self, _: &str) -> Option<Arc<crate::StorageMeter>> {
-        None
-    }
-
-    fn bucket_quotas(&self) -> Vec<BucketName> {
-        Vec::new()
-    }
-
-    fn job_rank(&self, _: JobOwners) -> Option<usize> {
-        Some(0)
-    }
-
-    fn bucket_usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
-        self.bucket_usage.lock()
-    }
-
-    fn record_job_ages(&self, _: BTreeMap<&'static str, Duration>) {}
-
-    fn audit(&self, _: WallTime, event: AuditEvent) {
-        self.state.lock().audit_events.push(event);
+impl Authenticator for FakeBackend {
+    fn authenticate(&self, token: &str) -> Result<Role, Failure> {
+        let principal = Role::client("shop").ok().filter(|_| token == TOKEN);
+        principal.ok_or_else(|| Failure::new(FailureCode::NotAllowed, "unknown token"))
     }
 
     fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
         let secret = self.state.lock().secret.unwrap_or(SECRET);
         Ok((self.authenticate(id)?, AccessSecret::new(secret.to_owned())))
     }
+}
 
-    fn authenticate(&self, token: &str) -> Result<Role, Failure> {
-        let principal = Role::client("shop").ok().filter(|_| token == TOKEN);
-        principal.ok_or_else(|| Failure::new(FailureCode::NotAllowed, "unknown token"))
-    }
-
+impl Authorizer for FakeBackend {
     fn require_policy(&self) -> Result<(), Failure> {
         Ok(())
     }
@@ -574,21 +557,63 @@ impl Backend for FakeBackend {
     fn may_read(&self, _: &Role, resource: Resource<'_>) -> bool {
         matches!(resource, Resource::Bucket(name) if name.starts_with("photos"))
     }
+}
 
-    fn view(&self) -> Option<Arc<View>> {
-        self.view.clone()
+impl QuotaMeters for FakeBackend {
+    fn admit_request(&self, _: &Role) -> Result<(), Failure> {
+        if let Some(quota) = &mut self.state.lock().quota {
+            *quota =
+                quota.checked_sub(1).ok_or_else(|| Failure::overloaded("rate quota", Duration::from_millis(10)))?;
+        }
+        Ok(())
     }
 
-    fn memory(&self) -> &NodeMemory {
-        &self.memory
+    fn bucket_meter(&self, _: &str) -> Option<Arc<crate::StorageMeter>> {
+        None
     }
 
+    fn dynamodb_meter(&self, _: &str) -> Option<Arc<crate::StorageMeter>> {
+        None
+    }
+
+    fn bucket_quotas(&self) -> Vec<BucketName> {
+        Vec::new()
+    }
+}
+
+impl JobHost for FakeBackend {
+    fn job_rank(&self, _: JobOwners) -> Option<usize> {
+        Some(0)
+    }
+
+    fn bucket_usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
+        self.bucket_usage.lock()
+    }
+
+    fn record_job_ages(&self, _: BTreeMap<&'static str, Duration>) {}
+}
+
+impl AuditSink for FakeBackend {
+    fn audit_time(&self) -> WallTime {
+        self.now()
+    }
+
+    fn audit(&self, _: WallTime, event: AuditEvent) {
+        self.state.lock().audit_events.push(event);
+    }
+}
+
+impl RequestSink for FakeBackend {
+    fn record_request(&self, _: crate::request_record::RequestRecord) {}
+}
+
+impl ListenerResources for FakeBackend {
     fn counters(&self) -> &HttpCounters {
         &self.counters
     }
 
-    fn value_bytes_max(&self) -> usize {
-        VALUE_BYTES_MAX
+    fn memory(&self) -> &NodeMemory {
+        &self.memory
     }
 }
 

@@ -12,7 +12,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `backend` | The interface to the node |
+//! | `backend` | The interfaces to the node, one for each job |
 //! | `shard_client` | Requests to the node's shards, with their checks and retries |
 //! | `item_store` | The `ItemStore` on which the data models run inside a node |
 //! | `listener`, `limits` | Sockets, TLS, connections, worker threads, and their memory budgets, limits and timeouts |
@@ -51,7 +51,10 @@ mod storage_meter;
 pub mod system;
 mod task;
 
-pub use backend::{Backend, PendingReply, ShardReply, ShardRequest};
+pub use backend::{
+    AuditSink, Authenticator, Authorizer, Backend, ClusterView, JobHost, ListenerResources, NodeClock, PendingReply,
+    QuotaMeters, RequestSink, RequestSubmitter, ShardReply, ShardRequest,
+};
 pub use client_certificates::{ClientCertificates, ClientHandshake};
 pub use header_case::use_standard_header_case;
 pub use identity::{ClientIdentity, HttpPeer};

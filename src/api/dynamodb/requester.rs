@@ -9,7 +9,7 @@ use quorate_dynamodb::{
 };
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::request_record::ResourceAccess;
-use quorate_frontend::{Backend, ClientIdentity, StorageMeter, request_record};
+use quorate_frontend::{Backend, ClientIdentity, QuotaMeters, StorageMeter, request_record};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Overhead, Resource};
 
@@ -125,7 +125,7 @@ impl StorageQuota for MeteredQuota {
 
 /// The meters of a node. The reference is weak, because the node keeps the `Database` that has it.
 #[derive(Debug)]
-pub(crate) struct NodeQuotas(pub(crate) Weak<dyn Backend>);
+pub(crate) struct NodeQuotas(pub(crate) Weak<dyn QuotaMeters>);
 
 impl StorageQuotas for NodeQuotas {
     fn get(&self, table: &TableName) -> Option<Arc<dyn StorageQuota>> {

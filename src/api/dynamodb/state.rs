@@ -29,7 +29,7 @@ impl DynamoDbShared {
         let region = config.map_or(DynamoDbConfig::REGION_DEFAULT, |config| &config.region);
         let account = config.map_or(DynamoDbConfig::ACCOUNT_DEFAULT, |config| &config.account);
         let database = Database::new(region, account);
-        database.set_quotas(NodeQuotas(Arc::downgrade(&backend)));
+        database.set_quotas(NodeQuotas(Arc::<dyn Backend>::downgrade(&backend)));
         Arc::new(Self {
             shards: ShardClient::new(backend.clone(), RetryPolicy::UnlessOverloaded, TableOwner::DynamoDb),
             database,

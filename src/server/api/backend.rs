@@ -9,8 +9,9 @@ use futures_util::future::BoxFuture;
 use parking_lot::MutexGuard;
 use quorate_frontend::request_record::RequestRecord;
 use quorate_frontend::{
-    Backend, HttpCounters, NodeItemStore, NodeMemory, PendingReply, RetryPolicy, ShardClient, ShardRequest,
-    StorageMeter,
+    AuditSink, Authenticator, Authorizer, ClusterView, HttpCounters, JobHost, ListenerResources, NodeClock,
+    NodeItemStore, NodeMemory, PendingReply, QuotaMeters, RequestSink, RequestSubmitter, RetryPolicy, ShardClient,
+    ShardRequest, StorageMeter,
 };
 use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{BucketName, BucketUsage};
@@ -34,7 +35,7 @@ use crate::state::NodeShared;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Backend for NodeShared {
+impl RequestSubmitter for NodeShared {
     fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure> {
         let admission = self.admission.for_http_client(request.client);
         self.enqueue(request, admission.admit_kind(Some(request.kind), request.body.body_bytes())?)
@@ -46,7 +47,9 @@ impl Backend for NodeShared {
             self.enqueue(request, admission.admit_queued(request.body.body_bytes()).await?)
         })
     }
+}
 
+impl ClusterView for NodeShared {
     fn node(&self) -> NodeId {
         self.node
     }
@@ -58,7 +61,9 @@ impl Backend for NodeShared {
     fn value_bytes_max(&self) -> usize {
         self.value_bytes_max.load(Ordering::Relaxed)
     }
+}
 
+impl NodeClock for NodeShared {
     fn now(&self) -> WallTime {
         self.peer_clocks.corrected_wall_time(self.clock.now())
     }
@@ -83,7 +88,9 @@ impl Backend for NodeShared {
     fn instant(&self) -> Instant {
         self.clock.instant()
     }
+}
 
+impl Authenticator for NodeShared {
     fn authenticate(&self, token: &str) -> Result<Role, Failure> {
         self.access.authenticate_token(token, self.clock.now().wall_time).map_err(|denial| self.explain(denial))
     }
@@ -95,7 +102,9 @@ impl Backend for NodeShared {
     fn is_development(&self) -> bool {
         self.mode.is_development()
     }
+}
 
+impl Authorizer for NodeShared {
     fn require_policy(&self) -> Result<(), Failure> {
         self.access.require_policy()
     }
@@ -107,7 +116,9 @@ impl Backend for NodeShared {
     fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool {
         self.access.allows(principal, resource, AccessLevel::Read)
     }
+}
 
+impl QuotaMeters for NodeShared {
     fn admit_request(&self, principal: &Role) -> Result<(), Failure> {
         self.quotas.admit_request(principal)
     }
@@ -123,7 +134,9 @@ impl Backend for NodeShared {
     fn bucket_quotas(&self) -> Vec<BucketName> {
         self.quotas.buckets()
     }
+}
 
+impl JobHost for NodeShared {
     fn job_rank(&self, owners: JobOwners) -> Option<usize> {
         let view = self.view()?;
         // Gossip also counts a member as alive that only others reach, although it may reach no majority of the owners.
@@ -140,11 +153,19 @@ impl Backend for NodeShared {
     fn record_job_ages(&self, ages: BTreeMap<&'static str, Duration>) {
         self.job_ages.lock().extend(ages);
     }
+}
+
+impl AuditSink for NodeShared {
+    fn audit_time(&self) -> WallTime {
+        self.now()
+    }
 
     fn audit(&self, time: WallTime, event: AuditEvent) {
         audit::record(self, time, event);
     }
+}
 
+impl RequestSink for NodeShared {
     fn record_request(&self, record: RequestRecord) {
         crate::requests::record(self, record);
     }
@@ -157,13 +178,15 @@ impl Backend for NodeShared {
             self.requests.keys.record_queue(address, ahead, &view.layout, now);
         }
     }
+}
+
+impl ListenerResources for NodeShared {
+    fn counters(&self) -> &HttpCounters {
+        &self.http
+    }
 
     fn memory(&self) -> &NodeMemory {
         &self.memory
-    }
-
-    fn counters(&self) -> &HttpCounters {
-        &self.http
     }
 }
 

@@ -16,7 +16,7 @@ use quorate_protocol::access::AccessSecret;
 use super::{
     AwsService, SESSION_TOKEN, SKEW_MAX, Scope, Signature, SignatureError, SignedRequest, parse_date, to_system_time,
 };
-use crate::Backend;
+use crate::Authenticator;
 
 /// Maximum number of cached signing keys. A client needs a new one each day, and a miss costs four HMACs.
 pub(super) const SIGNING_KEYS_MAX: usize = 1024;
@@ -32,7 +32,7 @@ pub enum SignedContent<'a> {
 /// The only way from a [`Signature`] to its principal.
 #[derive(Debug)]
 pub struct Verifier {
-    backend: Arc<dyn Backend>,
+    backend: Arc<dyn Authenticator>,
     /// The signing keys of recent requests, by credential.
     ///
     /// A cached key is used only if the access policy still has the secret from which it was derived, so it cannot
@@ -42,7 +42,7 @@ pub struct Verifier {
 
 impl Verifier {
     /// Creates a verifier that uses the access keys and the corrected clock of `backend`.
-    pub fn new(backend: Arc<dyn Backend>) -> Self {
+    pub fn new(backend: Arc<dyn Authenticator>) -> Self {
         Self { backend, keys: RwLock::default() }
     }
 

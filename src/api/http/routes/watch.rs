@@ -41,8 +41,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, stream};
 use quorate_frontend::{
-    Backend, BufferKind, ClientIdentity, HttpMemoryBudget, HttpPeer, MemoryCharge, NodeItemStore, Priority,
-    StoreAccounting,
+    Backend, BufferKind, ClientIdentity, HttpMemoryBudget, HttpPeer, ListenerResources, MemoryCharge, NodeItemStore,
+    Priority, StoreAccounting,
 };
 use quorate_model::feed::{FeedError, ItemChange, Watch, WatchCursor, WatchError, WatchEvent, WatchStart};
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -131,7 +131,7 @@ pub(crate) struct WatchLimits {
 
 impl WatchLimits {
     /// Creates limits that let watches have up to half of a listener's connections.
-    pub(crate) fn new(backend: &dyn Backend) -> Self {
+    pub(crate) fn new(backend: &dyn ListenerResources) -> Self {
         /// Each watch polls every shard of the cluster, and the open file limit can lower the connections of the plan.
         const WATCHES_MAX: usize = 512;
         let slots = HttpMemoryBudget::new(WATCHES_MAX.min(backend.memory().plan().connections / 2), Arc::default());

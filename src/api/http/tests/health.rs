@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::sync::mpsc;
 
-use quorate_frontend::Backend as _;
+use quorate_frontend::ListenerResources as _;
 use quorate_frontend::fake_node::{FakeBackend, node};
 use quorate_protocol::wire::FailureCode;
 use serde_json::json;

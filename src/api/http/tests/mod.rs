@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use quorate_frontend::fake_node::FakeBackend;
-use quorate_frontend::{Backend as _, BindError, HttpTimeouts, Listener, ListenerOptions, Service, WorkerThreads};
+use quorate_frontend::{BindError, ClusterView as _, HttpTimeouts, Listener, ListenerOptions, Service, WorkerThreads};
 use quorate_pki::Role;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch::Sender;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_frontend::fake_node::{FakeBackend, TOKEN, VALUE_BYTES_MAX};
-use quorate_frontend::{Backend as _, BufferKind, HttpTimeouts};
+use quorate_frontend::{BufferKind, HttpTimeouts, ListenerResources as _};
 use serde_json::{Value as Json, json};
 
 use super::client::{DEADLINE, TestRequest, TestResponse, call, connect, delete, get, put};
