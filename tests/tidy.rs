@@ -293,7 +293,7 @@ fn no_fact_is_read_from_the_text_of_an_error() {
         // These read the errors of RocksDB and of the operating system, which have no types.
         "core/storage/database.rs",
         "core/storage/salvage/bad_sectors.rs",
-        "server/node/disk_space.rs",
+        "server/state/disk_space.rs",
         "server/node/fd_limits.rs",
     ];
     let reads_text = |line: &str| {
@@ -438,6 +438,37 @@ fn no_crate_depends_on_a_higher_layer() {
         violations.extend(higher.map(|(name, _)| format!("{path}: {name}")));
     }
     assert_none(&violations);
+}
+
+/// Returns the first name of each path that starts with `crate::`, including those in a `crate::{..}` group.
+fn crate_modules(code: &str) -> impl Iterator<Item = &str> {
+    code.split("crate::").skip(1).flat_map(|rest| {
+        let group = rest.strip_prefix('{').and_then(|group| group.split(';').next());
+        let paths: Vec<_> = group.map_or_else(|| vec![rest], |group| group.split(',').collect());
+        paths.into_iter().filter_map(|path| identifiers(path).next())
+    })
+}
+
+#[test]
+fn server_modules_import_only_from_those_after_them_in_the_table() {
+    let lib = read("src/server/lib.rs");
+    let rows = lib.lines().filter_map(|line| line.strip_prefix("//! | ")?.split('|').next());
+    let order: Vec<_> = rows.skip(1).flat_map(identifiers).collect();
+    let position = |module: &str| order.iter().position(|listed| *listed == module);
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        let Some(module) = path.strip_prefix("src/server/").and_then(|path| identifiers(path).next()) else { continue };
+        match position(module) {
+            None if module == "lib" => {}
+            None => violations.push(format!("{path}: add `{module}` to the table in src/server/lib.rs")),
+            Some(own) => {
+                let higher = crate_modules(&text).filter(|used| position(used).is_some_and(|used| used < own));
+                violations.extend(higher.map(|used| format!("{path}: imports from `{used}`")));
+            }
+        }
+    }
+    assert_none(&violations);
+    assert!(crate_modules("use crate::{a, b::C}; crate::d::e()").eq(["a", "b", "d"]));
 }
 
 /// A node can know that its own clock is wrong, and must then not accept or refuse anything by it.

@@ -7,7 +7,6 @@
 //! stays, and the alert keeps firing on a cluster whose backups have stopped.
 
 use std::cmp::Reverse;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,7 +20,7 @@ use quorate_protocol::wire::{
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use crate::state::NodeShared;
+use crate::state::cluster::ClusterState;
 
 /// The key of all items. The sort key is the name of the repository.
 const KEY: &str = "latest";
@@ -68,6 +67,40 @@ impl BackupCache {
         Some(self.items.lock().as_ref()?.iter().map(status).collect())
     }
 
+    /// Refreshes the node's cache until the node stops.
+    pub(crate) async fn run(&self, store: NodeItemStore) {
+        let mut delay = STARTUP_RETRY_DELAY;
+        loop {
+            match with_timeout(self.refresh(&store)).await {
+                Ok(_) => delay = REFRESH_INTERVAL,
+                Err(error) => tracing::debug!(%error, "failed to read the times of the last backups; will retry"),
+            }
+            sleep(delay).await;
+        }
+    }
+
+    /// Stores a backup as the last one of its repository, refreshes the cache and deletes retired repositories.
+    pub(crate) async fn record(
+        &self,
+        cluster: &ClusterState,
+        store: &NodeItemStore,
+        request: RecordBackupRequest,
+    ) -> Result<(), Failure> {
+        request.validate()?;
+        cluster.require_view()?;
+        let RecordBackupRequest { repository, id, quality, age } = request;
+        let item = BackupItem { repository, id, quality, started: subtract(store.now(), age), token: Bytes::new() };
+        let value = serde_json::to_vec(&item).expect("a backup item is serializable");
+        with_timeout(async {
+            write(store, item, WriteMode::Replace, value.into()).await?;
+            for retired in self.refresh(store).await? {
+                write(store, retired, WriteMode::Delete, Bytes::new()).await?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
     /// Reads the table into the cache, and returns the items of retired repositories.
     async fn refresh(&self, store: &NodeItemStore) -> Result<Vec<BackupItem>, Failure> {
         let _guard = self.refreshing.lock().await;
@@ -76,37 +109,6 @@ impl BackupCache {
         *self.items.lock() = Some(items);
         Ok(retired)
     }
-}
-
-/// Refreshes the node's cache until the node stops.
-pub(crate) async fn run(shared: Arc<NodeShared>) {
-    let store = shared.item_store_when_connected().await;
-    let mut delay = STARTUP_RETRY_DELAY;
-    loop {
-        match with_timeout(shared.backups.refresh(&store)).await {
-            Ok(_) => delay = REFRESH_INTERVAL,
-            Err(error) => tracing::debug!(%error, "failed to read the times of the last backups; will retry"),
-        }
-        sleep(delay).await;
-    }
-}
-
-/// Stores a backup as the last one of its repository, refreshes the cache and deletes retired repositories.
-pub(crate) async fn record(shared: &Arc<NodeShared>, request: RecordBackupRequest) -> Result<(), Failure> {
-    request.validate()?;
-    shared.require_view()?;
-    let store = shared.item_store();
-    let RecordBackupRequest { repository, id, quality, age } = request;
-    let item = BackupItem { repository, id, quality, started: subtract(store.now(), age), token: Bytes::new() };
-    let value = serde_json::to_vec(&item).expect("a backup item is serializable");
-    with_timeout(async {
-        write(&store, item, WriteMode::Replace, value.into()).await?;
-        for retired in shared.backups.refresh(&store).await? {
-            write(&store, retired, WriteMode::Delete, Bytes::new()).await?;
-        }
-        Ok(())
-    })
-    .await
 }
 
 /// Sorts `items` newest first, and removes and returns those of retired repositories.

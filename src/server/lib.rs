@@ -9,48 +9,61 @@
 //!
 //! # Modules
 //!
+//! A module imports only from those after it in this table, which `tests/tidy.rs` checks. Startup comes first, then the
+//! drivers, and then the handles through which they publish their state. A part holds the handles that it needs.
+//!
 //! | Module | Contents |
 //! |---|---|
-//! | [`node`] | Startup, bootstrap, purge epochs, reload, shutdown and limits; `quorate server` and `quorate dev` |
-//! | `shard` | Shard threads: the driver, its inbox, links to peers, status and logs |
-//! | `cluster` | Control RPCs, authorization, gossip, disk epochs and clock skew |
-//! | `access` | Enforcement of the access policy |
-//! | `quota` | Enforcement of storage quotas and rate quotas, and measurement of their usage |
-//! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |
-//! | `api` | The backend of the front ends, and their thread |
-//! | `requests` | Logs, traces and metrics of users' requests, and hot keys |
-//! | [`audit`] | The audit log of administrative actions |
-//! | [`log_queue`], [`panic_hook`] | Output that never blocks, and the exit after the loss of a thread or task |
-//! | `backups` | The last verified backup of each repository |
-//! | `findings` | The cluster's findings, for the metrics and the log |
-//! | [`metrics`] | Prometheus metrics |
-//! | `health` | The health check of disks, threads and file descriptors |
+//! | [`node`] | Startup, background tasks, reload and shutdown; `quorate server` and `quorate dev` |
 //! | `systemd` | `sd_notify` messages and the watchdog |
-//! | `state` | State that the threads of a node share |
-//! | `clock`, `entropy` | The monotonic and wall clocks, and operating system entropy |
-//! | `error` | Errors that prevent a node from starting or make it stop |
+//! | `control` | The driver of the control plane: membership, metadata, disk epochs, purging and healing |
+//! | `api` | The threads of the front ends |
+//! | `cluster` | The control port, the control links, gossip and discovery |
+//! | `shard` | The driver of a shard, with its thread, port and links |
+//! | `status` | Status reports, readiness and findings, and the bundle of all handles |
+//! | `backend` | `NodeBackend`: the node as the front ends and the background tasks see it |
+//! | `health` | `SharedHealth`: the health check of disks, threads and file descriptors |
+//! | [`metrics`] | Prometheus metrics, and `Measurements` |
+//! | `backups` | `BackupCache`: the last verified backup of each repository |
+//! | `certificates` | `Certificates`: their state and their reload |
+//! | [`audit`] | `Auditor`: the audit log of administrative actions |
+//! | `requests` | `RequestLog`: logs, traces and metrics of users' requests, and hot keys |
+//! | `quota` | `QuotaControl`: storage quotas and rate quotas, and the measurement of their usage |
+//! | `access` | `AccessControl`: enforcement of the access policy |
+//! | `peers` | `Peers`: the links to other members, their liveness and clocks, and incoming connections |
+//! | `state` | `LocalNode`, `ClusterState`, `ShardInboxes` and `Disks`: what the drivers publish |
+//! | `limits` | `NodeLimits`: request admission, handshake and session limits, and rate limits |
+//! | `reply` | Replies on QUIC streams |
+//! | [`panic_hook`], [`log_queue`] | The exit after the loss of a thread or task, and output that never blocks |
+//! | [`startup_phase`], `error` | The phases of a node's lifecycle, and the errors that end it |
+//! | `blocking`, `clock`, `entropy` | Blocking calls with a timeout, the clocks, and operating system entropy |
 
 mod access;
 mod api;
 pub mod audit;
+mod backend;
 mod backups;
 mod blocking;
+mod certificates;
 mod clock;
 mod cluster;
+mod control;
 mod entropy;
 mod error;
-mod findings;
 mod health;
 mod limits;
 pub mod log_queue;
 pub mod metrics;
 pub mod node;
 pub mod panic_hook;
+mod peers;
 mod quota;
-mod readiness;
+mod reply;
 mod requests;
 mod shard;
+pub mod startup_phase;
 mod state;
+mod status;
 mod systemd;
 
 /// The identity of a binary, for the node's status and the metric `quorate_build_info`.

@@ -9,14 +9,10 @@ use quorate_protocol::types::TableOwner;
 use crate::state::DynamoDbShared;
 
 impl DynamoDbShared {
-    /// Starts a task that sweeps each table for which this node is the first live owner of the catalog item.
+    /// Sweeps each table for which this node is the first live owner of the catalog item.
     ///
     /// A node without a listener runs this too, because the listeners may all be on nodes that do not own that item.
-    pub fn spawn_sweeper(self: Arc<Self>) {
-        quorate_frontend::spawn_restarting(move || self.clone().run_sweeper());
-    }
-
-    async fn run_sweeper(self: Arc<Self>) {
+    pub async fn run_sweeper(self: Arc<Self>) {
         let shards = ShardClient::new(self.backend.clone(), RetryPolicy::Persistent, TableOwner::DynamoDb);
         let clock = self.backend.clone();
         let members = self.backend.clone();

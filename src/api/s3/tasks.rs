@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::MutexGuard;
-use quorate_frontend::{NodeItemStore, spawn_restarting};
+use quorate_frontend::NodeItemStore;
 use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{
     BucketName, BucketUsage, GcStats, ObjectJobEvent, ObjectJobHost, ObjectJobs, ObjectStore,
@@ -14,14 +14,10 @@ use quorate_model::objects::{
 use crate::state::S3Shared;
 
 impl S3Shared {
-    /// Runs object GC, lifecycle rules and the measurement of buckets on the current runtime, until it stops.
+    /// Runs object GC, lifecycle rules and the measurement of buckets  until the node stops.
     ///
     /// A node without an S3 listener needs them too, because it also owns the manifests of buckets.
-    pub fn spawn_tasks(self: Arc<Self>) {
-        spawn_restarting(move || self.clone().run_jobs());
-    }
-
-    async fn run_jobs(self: Arc<Self>) {
+    pub async fn run_jobs(self: Arc<Self>) {
         let jobs = ObjectJobs::new(ObjectStore::new(self.node_store()), self.clone(), 1);
         let mut changed = self.lifecycle_changed.subscribe();
         loop {

@@ -18,7 +18,7 @@ use quorate_transport::{FrameSender, Peer, failure_frame};
 use tokio::sync::oneshot;
 
 use super::AccessControl;
-use crate::shard::driver::map_reply;
+use crate::reply::map_reply;
 
 /// Rejects an update that would store a value on which every later backup fails. A delete is allowed.
 fn reject_unknown_item(frame: &Frame) -> Result<(), Failure> {

@@ -21,7 +21,7 @@ use quorate_protocol::access::{AccessKey, AccessLevel, AccessPolicy, AccessSecre
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{Failure, FailureCode};
 
-use crate::node::NodeMode;
+use crate::state::local::NodeMode;
 
 mod frames;
 

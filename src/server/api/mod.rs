@@ -1,12 +1,11 @@
-//! The node as the backend of its front ends, and the thread that runs them.
+//! The threads that run the front ends, and the administrative part of the HTTP API.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `backend` | The node's implementation of `quorate_frontend::Backend` |
+//! | `tables` | Changes of table settings that arrive over HTTP |
 //! | `monitor` | Cached status and metrics for the HTTP API |
 //! | `thread` | The HTTP thread and its workers, which keep API load off the control thread |
 
-pub(crate) mod backend;
 mod monitor;
 mod tables;
 pub(crate) mod thread;

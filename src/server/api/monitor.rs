@@ -17,7 +17,7 @@ use quorate_dynamodb::{Call, DecodedRequest, Session};
 use quorate_dynamodb_http::DynamoDbShared;
 use quorate_frontend::NodeItemStore;
 use quorate_http::{MemberQuery, Monitor};
-use quorate_pki::{Identity, ReloadableCredentials, Role};
+use quorate_pki::{Identity, Role};
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::{ClusterMetadata, Member, Tables};
@@ -31,11 +31,11 @@ use quorate_s3::S3Shared;
 use quorate_transport::{Link, TransportStats};
 use tokio::sync::mpsc;
 
-use crate::cluster::membership::Gossip;
-use crate::cluster::rpc::ControlCommand;
+use crate::cluster::command::ControlCommand;
 use crate::metrics::{NodeStats, render};
-use crate::requests::queries;
-use crate::state::{NodeShared, URL_SETTING};
+use crate::peers::membership::Gossip;
+use crate::status::handles::NodeHandles;
+use crate::status::{URL_SETTING, queries};
 
 /// The interval between the queries for the URL of a member that does not answer.
 const URL_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
@@ -52,11 +52,10 @@ struct MemberUrl {
 /// The sources and caches of a node's status and metrics.
 #[derive(Debug)]
 pub(crate) struct NodeMonitor {
-    shared: Arc<NodeShared>,
+    handles: Arc<NodeHandles>,
     s3: Arc<S3Shared>,
     dynamodb: Arc<DynamoDbShared>,
     stats: Arc<TransportStats>,
-    credentials: ReloadableCredentials,
     commands: mpsc::Sender<ControlCommand>,
     status: TtlCache<NodeStatus>,
     metrics_page: TtlCache<Bytes>,
@@ -64,7 +63,7 @@ pub(crate) struct NodeMonitor {
 }
 
 /// The time for which status and metrics are cached. It equals the shards'
-/// [`PUBLISH_INTERVAL`](crate::shard::status::PUBLISH_INTERVAL).
+/// [`PUBLISH_INTERVAL`](crate::state::shard_report::PUBLISH_INTERVAL).
 const CACHE_TTL: Duration = Duration::from_millis(250);
 
 /// A snapshot of node state that is compared to detect stale cached status and metrics. It covers the cluster's
@@ -102,19 +101,17 @@ impl<T: Clone> TtlCache<T> {
 
 impl NodeMonitor {
     pub(crate) fn new(
-        shared: Arc<NodeShared>,
+        handles: Arc<NodeHandles>,
         s3: Arc<S3Shared>,
         dynamodb: Arc<DynamoDbShared>,
         stats: Arc<TransportStats>,
-        credentials: ReloadableCredentials,
         commands: mpsc::Sender<ControlCommand>,
     ) -> Self {
         Self {
-            shared,
+            handles,
             s3,
             dynamodb,
             stats,
-            credentials,
             commands,
             status: TtlCache::default(),
             metrics_page: TtlCache::default(),
@@ -123,7 +120,7 @@ impl NodeMonitor {
     }
 
     fn cache_validator(&self) -> CacheValidator {
-        (self.shared.view(), self.shared.verification())
+        (self.handles.cluster.view(), self.handles.cluster.verification())
     }
 
     /// Returns the metrics in Prometheus text format. The page is at most [`CACHE_TTL`] old.
@@ -133,32 +130,32 @@ impl NodeMonitor {
 
     /// Collects the statistics that the node's threads have published in memory, without waiting for any thread.
     fn node_stats(&self) -> NodeStats {
-        let view = self.shared.view();
-        let gossip = self.shared.gossip();
-        let credentials = self.credentials.current();
-        let findings = self.shared.findings.get().unwrap_or_default();
+        let view = self.handles.cluster.view();
+        let gossip = self.handles.peers.gossip();
+        let credentials = self.handles.certificates.credentials.current();
+        let findings = self.handles.findings.get().unwrap_or_default();
         let names = view.iter().flat_map(|view| view.nodes().iter().map(|node| view.roster.name_of(*node)));
         NodeStats {
             status: self.status(),
-            commit: self.shared.build.commit,
-            now: self.shared.clock.instant(),
-            shards: self.shared.cached_reports().map(|(_, report)| report).collect(),
+            commit: self.handles.local.build.commit,
+            now: self.handles.local.clock.instant(),
+            shards: self.handles.inboxes.cached_reports().map(|(_, report)| report).collect(),
             node_names: names.collect(),
             gossip: gossip.map_or_default(Gossip::counters),
             member_counts: gossip.map_or_default(Gossip::member_counts),
-            rejected: self.shared.rejected(),
-            request_bytes: self.shared.admission.bytes() as u64,
-            storage: self.shared.storage_stats.snapshot(),
-            disk_epoch_updates: u64::from(self.shared.disk_epoch_updates.load(Ordering::Relaxed)),
+            rejected: self.handles.rejected(),
+            request_bytes: self.handles.limits.admission.bytes() as u64,
+            storage: self.handles.disks.storage_stats.snapshot(),
+            disk_epoch_updates: u64::from(self.handles.cluster.disk_epoch_updates.load(Ordering::Relaxed)),
             quic: self.stats.snapshot(),
-            http: self.shared.http.stats(),
-            tables: self.shared.requests.table_totals(),
-            watches: self.shared.http.watches_active.load(Ordering::Relaxed),
-            watch_changes: self.shared.http.watch_changes.load(Ordering::Relaxed),
-            rejected_polls: self.shared.admission.rejected_polls(),
+            http: self.handles.measurements.http.stats(),
+            tables: self.handles.requests.table_totals(),
+            watches: self.handles.measurements.http.watches_active.load(Ordering::Relaxed),
+            watch_changes: self.handles.measurements.http.watch_changes.load(Ordering::Relaxed),
+            rejected_polls: self.handles.limits.admission.rejected_polls(),
             objects: self.s3.stats(),
             dynamodb: self.dynamodb.stats(),
-            process: self.shared.process.stats(),
+            process: self.handles.measurements.process.stats(),
             certificates: vec![
                 ("node", credentials.not_after().as_unix()),
                 ("ca", credentials.authority_not_after().as_unix()),
@@ -167,10 +164,10 @@ impl NodeMonitor {
                 .iter()
                 .map(|finding| (finding.first.kind, finding.first.severity, finding.count))
                 .collect(),
-            access_denials: self.shared.access.denials(),
+            access_denials: self.handles.access.denials(),
             quotas: self.quotas(),
-            job_ages: self.shared.job_ages.lock().clone(),
-            audit: self.shared.audit.stats(),
+            job_ages: self.handles.measurements.job_ages.lock().clone(),
+            audit: self.handles.auditor.log.stats(),
             dropped_log_lines: crate::log_queue::dropped_lines(),
             panics: crate::panic_hook::panics(),
         }
@@ -179,17 +176,17 @@ impl NodeMonitor {
     /// Returns the URL of a member. It is asked once per process, because the URL changes only with a restart.
     async fn member_url(&self, node: NodeId) -> Option<String> {
         let urls = || self.urls.lock();
-        let process = match node == self.shared.node {
-            true => Some(self.shared.hello().process_id()),
-            false => self.shared.links().get(&node).and_then(Link::peer).map(|peer| peer.hello().process_id()),
+        let process = match node == self.handles.local.id {
+            true => Some(self.handles.peers.hello().process_id()),
+            false => self.handles.peers.links().get(&node).and_then(Link::peer).map(|peer| peer.hello().process_id()),
         };
         // Only a connection shows that a member has renewed a revoked certificate, and clients send tokens to the URL.
-        let credentials = self.credentials.current();
+        let credentials = self.handles.certificates.credentials.current();
         let identity = Identity { cluster: credentials.cluster(), role: Role::Node(node) };
         if process.is_none() && credentials.revoked().affects(&identity) {
             return None;
         }
-        let now = self.shared.clock.instant();
+        let now = self.handles.local.clock.instant();
         let known = {
             let mut urls = urls();
             let known = urls.entry(node).or_default();
@@ -209,11 +206,11 @@ impl NodeMonitor {
 
 impl Monitor for NodeMonitor {
     fn status(&self) -> NodeStatus {
-        self.status.get_or_refresh(Instant::now(), self.cache_validator(), || self.shared.status())
+        self.status.get_or_refresh(Instant::now(), self.cache_validator(), || self.handles.status())
     }
 
     fn address(&self) -> HostPort {
-        self.shared.config.advertise.clone()
+        self.handles.local.config.advertise.clone()
     }
 
     fn member_urls<'a>(&'a self, members: &'a [Member]) -> BoxFuture<'a, Vec<Option<String>>> {
@@ -221,23 +218,23 @@ impl Monitor for NodeMonitor {
     }
 
     fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
-        self.shared.metadata()
+        self.handles.cluster.metadata()
     }
 
     fn quotas(&self) -> Vec<QuotaStatus> {
-        self.shared.quotas.status()
+        self.handles.quotas.status()
     }
 
     fn query_member(&self, node: NodeId, query: MemberQuery) -> BoxFuture<'_, Result<Frame, String>> {
-        Box::pin(crate::cluster::member_queries::send(&self.shared, node, query))
+        Box::pin(crate::status::member_queries::send(&self.handles, node, query))
     }
 
     fn traces(&self, query: TraceQuery) -> BoxFuture<'_, Result<Gathered<Vec<RequestTrace>>, Failure>> {
-        Box::pin(queries::traces(&self.shared, query))
+        Box::pin(queries::traces(&self.handles, query))
     }
 
     fn hot_keys(&self) -> BoxFuture<'_, Result<Gathered<HotKeys>, Failure>> {
-        Box::pin(queries::hot_keys(&self.shared))
+        Box::pin(queries::hot_keys(&self.handles))
     }
 
     fn change_table<'a>(
@@ -246,7 +243,7 @@ impl Monitor for NodeMonitor {
         source: String,
         change: TableChange,
     ) -> BoxFuture<'a, Result<Tables, Failure>> {
-        Box::pin(super::tables::change(&self.shared, &self.commands, principal, source, change))
+        Box::pin(super::tables::change(&self.handles.auditor, &self.commands, principal, source, change))
     }
 
     fn start_dynamodb<'a>(&self, session: &'a Session<'_, NodeItemStore>, request: DecodedRequest) -> Call<'a> {
@@ -254,7 +251,7 @@ impl Monitor for NodeMonitor {
     }
 
     fn liveness(&self) -> Result<(), String> {
-        let state = self.shared.health.state();
+        let state = self.handles.health.state();
         match state.essential_fault() {
             Some(fault) if state.needs_restart => Err(fault.to_string()),
             _ => Ok(()),
@@ -262,7 +259,7 @@ impl Monitor for NodeMonitor {
     }
 
     fn readiness(&self) -> Result<(), String> {
-        crate::readiness::check(&self.shared, &self.status().peers)
+        crate::status::readiness::check(&self.handles, &self.status().peers)
     }
 
     fn metrics(&self) -> Bytes {

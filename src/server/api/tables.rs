@@ -8,23 +8,22 @@ use quorate_protocol::ring::Tables;
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::audit::{AuditOutcome, PendingActions, table_action};
-use crate::cluster::rpc::{COMMAND_QUEUE_MAX, ControlCommand};
-use crate::state::NodeShared;
+use crate::audit::{AuditOutcome, Auditor, PendingActions, table_action};
+use crate::cluster::command::{COMMAND_QUEUE_MAX, ControlCommand};
 
 /// The retry delay suggested when the control queue is busy. Most commands take an fsync.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Applies `change` on the control thread, and records it in the audit log. Returns the settings of all tables.
 pub(super) async fn change(
-    shared: &Arc<NodeShared>,
+    auditor: &Arc<Auditor>,
     commands: &mpsc::Sender<ControlCommand>,
     principal: &Role,
     source: String,
     change: TableChange,
 ) -> Result<Tables, Failure> {
     let audit =
-        PendingActions::start(shared.clone(), principal, source, vec![table_action(&change.name, change.settings)]);
+        PendingActions::start(auditor.clone(), principal, source, vec![table_action(&change.name, change.settings)]);
     let result = submit(commands, principal, change).await;
     match &result {
         Ok(_) => audit.finish(AuditOutcome::Ok, None),

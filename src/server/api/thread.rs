@@ -10,12 +10,11 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 use quorate_dynamodb_http::DynamoDbShared;
 use quorate_frontend::{
-    Backend as _, BoundSocket, BufferKind, Listener, ListenerOptions, PollCounter, Service, TlsSource, WorkerThreads,
-    spawn_permanent, spawn_restarting, spawn_transient, tls_source,
+    BoundSocket, BufferKind, Listener, ListenerOptions, ListenerResources as _, PollCounter, Service, TlsSource,
+    WorkerThreads, Workers, spawn_transient, tls_source,
 };
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
@@ -24,10 +23,11 @@ use quorate_s3::S3Shared;
 use tokio::sync::{oneshot, watch};
 
 use super::monitor::NodeMonitor;
-use crate::cluster::rpc::ControlContext;
+use crate::cluster::context::ControlContext;
 use crate::error::NodeError;
-use crate::node::NodeMode;
 use crate::shard::driver::STOP_TIMEOUT;
+use crate::state::local::NodeMode;
+use crate::status::handles::NodeHandles;
 
 /// Maximum time to wait for the HTTP thread to stop: slightly more than its own timeout for draining requests.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(STOP_TIMEOUT.as_secs() + 1);
@@ -41,96 +41,84 @@ pub(crate) struct HttpThread {
     done_rx: oneshot::Receiver<()>,
 }
 
+/// The front ends and the runtimes of their threads, for the background tasks.
+pub(crate) struct FrontEnds {
+    pub(crate) s3: Arc<S3Shared>,
+    pub(crate) dynamodb: Arc<DynamoDbShared>,
+    pub(crate) http_thread: tokio::runtime::Handle,
+    pub(crate) workers: Workers,
+}
+
 impl HttpThread {
-    /// Binds the listeners, and spawns the threads that serve them, sample process metrics and run object GC.
+    /// Binds the listeners, and spawns the threads that serve them.
     pub(crate) fn start(
+        handles: &Arc<NodeHandles>,
         cx: &ControlContext,
         default_principal: Option<Role>,
         connections_max: usize,
-    ) -> Result<Self, NodeError> {
-        let shared = cx.shared.clone();
-        let config = &shared.config;
-        let s3 = S3Shared::new(shared.clone(), config.s3.clone());
-        let dynamodb = DynamoDbShared::new(shared.clone(), config.dynamodb.as_ref());
-        shared.activity.watch(dynamodb.database());
-        dynamodb.database().stream_sizes.set_limit(crate::quota::stream_limit(&shared));
+    ) -> Result<(Self, FrontEnds), NodeError> {
+        let config = &handles.local.config;
+        let s3 = S3Shared::new(handles.backend.clone(), config.s3.clone());
+        let dynamodb = DynamoDbShared::new(handles.backend.clone(), config.dynamodb.as_ref());
+        let stream_limit = crate::quota::stream_limit(&handles.local, handles.disks.clone(), handles.quotas.clone());
+        handles.measurements.activity.watch(dynamodb.database());
+        dynamodb.database().stream_sizes.set_limit(stream_limit);
         let stats = cx.accept_policy.stats.clone();
-        let monitor = Arc::new(NodeMonitor::new(
-            shared.clone(),
-            s3.clone(),
-            dynamodb.clone(),
-            stats,
-            cx.credentials.clone(),
-            cx.commands.clone(),
-        ));
+        let monitor =
+            Arc::new(NodeMonitor::new(handles.clone(), s3.clone(), dynamodb.clone(), stats, cx.commands.clone()));
 
         let mut http = ListenerConfig::from_config(&config.http, config.request_timeout, &http_tls(&cx.credentials)?);
         http.default_principal = default_principal;
-        let mut services = http.bind(shared.clone(), monitor.clone())?;
+        let mut services = http.bind(handles.backend.clone(), monitor.clone())?;
         let is_ready = || {
             let monitor = monitor.clone();
             Box::new(move || monitor.readiness().is_ok())
         };
-        let second_s3_port = match shared.mode {
+        let second_s3_port = match handles.local.mode {
             NodeMode::Development { second_s3_port } => second_s3_port,
             NodeMode::Production => None,
         };
         if let Some(config) = &config.s3 {
-            let tls = tls_source("S3", config.listen, &config.tls, &cx.credentials, shared.s3_certificate.clone())?;
-            let health = shared.health.clone();
+            let tls = tls_source("S3", config.listen, &config.tls, &cx.credentials, handles.certificates.s3.clone())?;
+            let health = handles.health.clone();
             let is_node_ready = is_ready();
             let can_serve = Box::new(move || is_node_ready() && !health.state().has_fault(NodeComponent::ChunkDisk));
             let router = s3.router(can_serve);
             for address in with_second_port(config.listen, second_s3_port) {
                 let socket = BoundSocket::tcp(address, tls.clone(), "[s3] listen")?;
-                let header_memory = shared.memory_budget(BufferKind::S3Headers);
+                let header_memory = handles.backend.memory_budget(BufferKind::S3Headers);
                 services.push(Service { socket, router: router.clone(), header_memory });
             }
         }
         if let Some(config) = &config.dynamodb {
-            let certificate = shared.dynamodb_certificate.clone();
+            let certificate = handles.certificates.dynamodb.clone();
             let tls = tls_source("DynamoDB", config.listen, &config.tls, &cx.credentials, certificate)?;
             let router = dynamodb.router(is_ready());
             for address in with_second_port(config.listen, second_s3_port.map(|port| port + 1)) {
                 let socket = BoundSocket::tcp(address, tls.clone(), "[dynamodb] listen")?;
-                let header_memory = shared.memory_budget(BufferKind::DynamoDbHeaders);
+                let header_memory = handles.backend.memory_budget(BufferKind::DynamoDbHeaders);
                 services.push(Service { socket, router: router.clone(), header_memory });
             }
         }
         let stop = watch::Sender::new(false);
         let threads = WorkerThreads::start(worker_count())?;
         let options = ListenerOptions {
-            connections_max: connections_max.min(services.len() * shared.memory.plan().connections),
+            connections_max: connections_max.min(services.len() * handles.limits.memory.plan().connections),
             timeouts: http.timeouts,
-            client_certificates: shared.client_certificates.clone(),
-            draining: shared.readiness.drain_flag(),
+            client_certificates: handles.certificates.clients.clone(),
+            draining: handles.readiness.drain_flag(),
             stop: stop.subscribe(),
             workers: threads.workers(),
         };
         let listeners = Listener::for_services(services, &options);
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let commands = cx.commands.clone();
+        let front_ends = FrontEnds { s3, dynamodb, http_thread: runtime.handle().clone(), workers: threads.workers() };
         let (done_tx, done_rx) = oneshot::channel::<()>();
         let counter = PollCounter::default();
-        shared.health.watch_http_threads(counter.clone(), threads.poll_counters());
+        handles.health.watch_http_threads(counter.clone(), threads.poll_counters());
         std::thread::Builder::new().name("http".to_owned()).spawn(move || {
             counter.block_on(&runtime, async {
-                let spawn_on_worker =
-                    |task: BoxFuture<'static, ()>| threads.workers().least_loaded().runtime().spawn(task);
-                let node = shared.clone();
-                let measure = move || crate::quota::run_measurements(node.clone());
-                spawn_on_worker(Box::pin(async { spawn_restarting(measure) }));
-                let node = shared.clone();
-                let sender = commands.clone();
-                let reserve_names = move || crate::node::reserved_names::run(node.clone(), sender.clone());
-                spawn_on_worker(Box::pin(async { spawn_restarting(reserve_names) }));
-                let node = shared.clone();
-                let poll_findings = move || crate::findings::run(node.clone(), commands.clone());
-                spawn_on_worker(Box::pin(async { spawn_restarting(poll_findings) }));
-                spawn_on_worker(Box::pin(async move { dynamodb.spawn_sweeper() }));
-                spawn_on_worker(Box::pin(async move { s3.spawn_tasks() }));
-                spawn_permanent(async move { shared.process.run().await });
                 let aborted = serve(listeners).await.expect("the listeners run until they are stopped");
                 tracing::debug!(aborted, "the HTTP server stopped");
             });
@@ -139,7 +127,7 @@ impl HttpThread {
             // Dropping the sender wakes `shutdown`.
             drop(done_tx);
         })?;
-        Ok(Self { stop, done_rx })
+        Ok((Self { stop, done_rx }, front_ends))
     }
 
     /// Closes the listeners and waits up to [`SHUTDOWN_TIMEOUT`] for requests in progress.

@@ -11,9 +11,8 @@ use quorate_protocol::wire::{Frame, Kind, UpdateReply, UpdateRequest, decode_con
 use quorate_transport::{FrameSender, Peer};
 use tokio::sync::oneshot;
 
-use super::{Action, AuditOutcome, PendingActions, describe};
-use crate::shard::driver::map_reply;
-use crate::state::NodeShared;
+use super::{Action, AuditOutcome, Auditor, PendingActions, describe};
+use crate::reply::map_reply;
 
 /// The largest control request that is decoded for a sender other than an administrator, which bounds the cost of a
 /// denial. Every request that such a sender can be permitted is smaller.
@@ -30,27 +29,27 @@ pub(super) enum Verdict {
 
 /// Starts the actions of a permitted request, if it has any. Requests from members only pass on what another node has
 /// recorded.
-pub(crate) fn start(shared: &Arc<NodeShared>, peer: &Peer, frame: &Frame) -> Option<PendingActions> {
-    if peer.node().is_some() { None } else { pending(shared, peer, frame, Verdict::Permitted) }
+pub(crate) fn start(auditor: &Arc<Auditor>, peer: &Peer, frame: &Frame) -> Option<PendingActions> {
+    if peer.node().is_some() { None } else { pending(auditor, peer, frame, Verdict::Permitted) }
 }
 
 /// Records a denied request if it is administrative.
-pub(crate) fn record_denied(shared: &Arc<NodeShared>, peer: &Peer, frame: &Frame) {
-    if let Some(pending) = pending(shared, peer, frame, Verdict::Denied) {
+pub(crate) fn record_denied(auditor: &Arc<Auditor>, peer: &Peer, frame: &Frame) {
+    if let Some(pending) = pending(auditor, peer, frame, Verdict::Denied) {
         pending.finish(AuditOutcome::Denied, None);
     }
 }
 
-fn pending(shared: &Arc<NodeShared>, peer: &Peer, frame: &Frame, verdict: Verdict) -> Option<PendingActions> {
+fn pending(auditor: &Arc<Auditor>, peer: &Peer, frame: &Frame, verdict: Verdict) -> Option<PendingActions> {
     let role = &peer.identity().role;
-    let actions = actions(shared, role, frame, verdict).filter(|actions| !actions.is_empty())?;
+    let actions = actions(auditor, role, frame, verdict).filter(|actions| !actions.is_empty())?;
     let source = peer.connection().remote_address().ip().to_canonical();
-    Some(PendingActions::start(shared.clone(), role, source.to_string(), actions))
+    Some(PendingActions::start(auditor.clone(), role, source.to_string(), actions))
 }
 
 /// Returns the actions that a frame requests. The match has no wildcard, so that every new kind must be classified.
 #[expect(clippy::too_many_lines, reason = "the match names every kind")]
-fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) -> Option<Vec<Action>> {
+fn actions(auditor: &Auditor, role: &Role, frame: &Frame, verdict: Verdict) -> Option<Vec<Action>> {
     let is_decoded = matches!(role, Role::Admin(_)) || frame.body.len() <= CLIENT_BODY_BYTES_MAX;
     let body: &[u8] = if is_decoded { &frame.body } else { &[] };
     let is_denied = verdict == Verdict::Denied;
@@ -59,8 +58,8 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         // A description copies the cluster metadata, which is too much work for a sender without rights.
         Kind::Join if is_denied => ("cluster.join", None),
         Kind::Change if is_denied => ("cluster.change", None),
-        Kind::Join => ("cluster.join", describe::join(body, shared.metadata().as_deref())),
-        Kind::Change => ("cluster.change", describe::change(body, shared.metadata().as_deref())),
+        Kind::Join => ("cluster.join", describe::join(body, auditor.cluster.metadata().as_deref())),
+        Kind::Change => ("cluster.change", describe::change(body, auditor.cluster.metadata().as_deref())),
         Kind::Rekey => ("cluster.rotate_tokens", describe::rekey(body)),
         Kind::EnableFormats => ("cluster.enable_formats", describe::enable_formats(body)),
         Kind::AcceptLoss => ("cluster.accept_loss", Some(vec![Action::new("cluster.accept_loss", "lost data")])),

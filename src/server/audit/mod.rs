@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use quorate_frontend::AuditSink;
 use quorate_model::json::format_time;
 use quorate_protocol::types::WallTime;
 use quorate_report::escape::escape_output;
@@ -26,8 +27,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::log_queue::{self, LinePriority};
-use crate::node::NodeMode;
-use crate::state::NodeShared;
+use crate::peers::Peers;
+use crate::state::cluster::ClusterState;
+use crate::state::local::{LocalNode, NodeMode};
 
 mod describe;
 pub(crate) mod frames;
@@ -57,27 +59,50 @@ const CLIENT_TARGET_BYTES_MAX: usize = 256;
 /// Maximum length of the target of a client's DynamoDB action. It fits the longest table name and an operation.
 const DYNAMODB_TARGET_BYTES_MAX: usize = 320;
 
-/// Records an action that was requested at `time`, with its target escaped and abridged.
-pub(crate) fn record(shared: &NodeShared, time: WallTime, event: AuditEvent) {
-    let target_max = match event.role.is_operator() {
-        true => ADMIN_TARGET_BYTES_MAX,
-        false if event.action.starts_with("dynamodb.") => DYNAMODB_TARGET_BYTES_MAX,
-        false => CLIENT_TARGET_BYTES_MAX,
-    };
-    let target = printable(&event.target, target_max);
-    // Harmless rules at the start of a bucket's configuration must not hide the others.
-    let may_have_applied = matches!(event.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);
-    if target.len() > target_max && may_have_applied && event.action.starts_with("bucket.") {
-        let full_target = event.target.escape_default();
-        tracing::warn!(principal = event.principal, action = event.action, %full_target, "an audit entry is abridged");
-    }
-    let entry = AuditEntry { time, node: shared.config.name.clone(), event: AuditEvent { target, ..event } };
-    shared.audit.record(entry, shared.mode);
+/// The handle through which the parts of a node record administrative actions.
+#[derive(Debug)]
+pub(crate) struct Auditor {
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterState>,
+    peers: Arc<Peers>,
+    pub(crate) log: AuditLog,
 }
 
-/// Records an action of the node itself, or of an operator on its machine through a file, a flag or a signal.
-pub(crate) fn record_local(shared: &Arc<NodeShared>, action: Action, outcome: AuditOutcome) {
-    PendingActions::local(shared.clone(), vec![action]).finish(outcome, None);
+impl Auditor {
+    pub(crate) fn new(local: Arc<LocalNode>, cluster: Arc<ClusterState>, peers: Arc<Peers>) -> Self {
+        Self { local, cluster, peers, log: AuditLog::default() }
+    }
+
+    /// Records an action of the node itself, or of an operator on its machine through a file, a flag or a signal.
+    pub(crate) fn record_local(self: &Arc<Self>, action: Action, outcome: AuditOutcome) {
+        PendingActions::local(self.clone(), vec![action]).finish(outcome, None);
+    }
+}
+
+impl AuditSink for Auditor {
+    fn audit_time(&self) -> WallTime {
+        self.peers.corrected_time()
+    }
+
+    /// Records an action that was requested at `time`, with its target escaped and abridged.
+    fn audit(&self, time: WallTime, event: AuditEvent) {
+        let target_max = match event.role.is_operator() {
+            true => ADMIN_TARGET_BYTES_MAX,
+            false if event.action.starts_with("dynamodb.") => DYNAMODB_TARGET_BYTES_MAX,
+            false => CLIENT_TARGET_BYTES_MAX,
+        };
+        let target = printable(&event.target, target_max);
+        // Harmless rules at the start of a bucket's configuration must not hide the others.
+        let may_have_applied = matches!(event.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);
+        if target.len() > target_max && may_have_applied && event.action.starts_with("bucket.") {
+            let full_target = event.target.escape_default();
+            tracing::warn!(
+                principal = event.principal, action = event.action, %full_target, "an audit entry is abridged"
+            );
+        }
+        let entry = AuditEntry { time, node: self.local.config.name.clone(), event: AuditEvent { target, ..event } };
+        self.log.record(entry, self.local.mode);
+    }
 }
 
 /// Escapes everything but printable ASCII, and marks the end if the result has to be cut at `bytes_max`.

@@ -1,6 +1,5 @@
 //! The task that moves audit entries from the queue to the table.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,8 +10,7 @@ use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
 use quorate_report::audit::address;
 use tokio::time::{Instant, sleep};
 
-use super::AuditEntry;
-use crate::state::NodeShared;
+use super::{AuditEntry, Auditor};
 
 /// The lifetime of an entry: a year, and time to review it.
 const RETENTION: Duration = Duration::from_hours(400 * 24);
@@ -25,9 +23,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Writes queued entries in order until the node stops.
-pub(crate) async fn run(shared: Arc<NodeShared>) {
-    let store = shared.item_store_when_connected().await;
-    let log = &shared.audit;
+pub(crate) async fn run(auditor: &Auditor, store: NodeItemStore) {
+    let log = &auditor.log;
     let mut sequence = 0;
     loop {
         let oldest = log.lock().queue.front().cloned();
@@ -36,7 +33,7 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
             continue;
         };
         sequence += 1;
-        if let Err(error) = write(&store, address(entry.time, shared.disk_epoch, sequence), &entry).await {
+        if let Err(error) = write(&store, address(entry.time, auditor.local.disk_epoch, sequence), &entry).await {
             tracing::warn!(%error, "cannot store an audit entry; it remains only in this log");
             log.lock().dropped += 1;
         }
@@ -61,12 +58,12 @@ async fn write(store: &NodeItemStore, address: Address, entry: &AuditEntry) -> R
 }
 
 /// Gives the writer a moment to empty the queue before the shards stop.
-pub(crate) async fn flush(shared: &NodeShared) {
+pub(crate) async fn flush(auditor: &Auditor) {
     let deadline = Instant::now() + FLUSH_TIMEOUT;
-    while shared.audit.stats().queued > 0 && shared.is_admitted() && Instant::now() < deadline {
+    while auditor.log.stats().queued > 0 && auditor.cluster.is_admitted() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
-    if let entries @ 1.. = shared.audit.stats().queued {
+    if let entries @ 1.. = auditor.log.stats().queued {
         tracing::warn!(entries, "stopping before all audit entries were stored; they remain only in this log");
     }
 }

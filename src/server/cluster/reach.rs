@@ -18,8 +18,8 @@ use quorate_transport::close_code::close;
 use quorate_transport::{CloseCode, SessionError, describe_close, resolve, try_each};
 use tokio::time::{Instant, timeout_at};
 
-use super::rpc::ControlContext;
-use crate::state::NodeShared;
+use super::context::ControlContext;
+use crate::state::local::LocalNode;
 
 /// The longest time spent on a target, however long the administrator would wait.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10);
@@ -41,8 +41,8 @@ pub(crate) async fn check(cx: &ControlContext, request: &ReachRequest) -> Vec<(N
 }
 
 /// Fails unless this node advertises `address`. As a member, it would replace any other address at once.
-pub(crate) fn check_advertised(shared: &NodeShared, address: &HostPort) -> Result<(), String> {
-    let advertised = &shared.config.advertise;
+pub(crate) fn check_advertised(local: &LocalNode, address: &HostPort) -> Result<(), String> {
+    let advertised = &local.config.advertise;
     if address == advertised {
         return Ok(());
     }
@@ -53,14 +53,13 @@ pub(crate) fn check_advertised(shared: &NodeShared, address: &HostPort) -> Resul
 }
 
 async fn check_target(cx: &ControlContext, target: &ReachTarget, timeout: Duration) -> Result<(), String> {
-    let shared = &cx.shared;
     let node = target.node;
-    if node == shared.node {
-        return check_advertised(shared, &target.address);
+    if node == cx.local.id {
+        return check_advertised(&cx.local, &target.address);
     }
-    let link = shared.links().get(&node).map(quorate_transport::Link::status);
+    let link = cx.peers.links().get(&node).map(quorate_transport::Link::status);
     if link.is_some_and(|link| link.up && link.address == target.address)
-        && shared.reachability.is_fully_connected(node, shared.inboxes.len())
+        && cx.peers.reachability.is_fully_connected(node, cx.inboxes.len())
     {
         return Ok(());
     }

@@ -23,8 +23,9 @@ use quorate_transport::{
     resolve, try_each,
 };
 
-use super::gossip::send_metadata;
-use super::rpc::{ControlCommand, ControlContext};
+use super::command::ControlCommand;
+use super::context::ControlContext;
+use crate::state::cluster::ClusterState;
 
 /// The pause between attempts while a link is missing or a name does not resolve.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,21 +34,21 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of former member addresses that are tried. One that answers is enough.
 const FORMER_ADDRESSES_MAX: usize = 16;
 
-/// Starts the discovery tasks. Must be called before the node announces its address, which replaces its former one.
-pub(crate) fn spawn(cx: &ControlContext) {
-    let view = cx.shared.view();
+/// Returns the members' addresses. Must be called before the node announces its address, which replaces its former one.
+pub(crate) fn former_addresses(cluster: &ClusterState) -> Vec<HostPort> {
+    let view = cluster.view();
     let members = view.iter().flat_map(|view| view.roster.members());
-    let former = members.map(|member| member.address.clone()).take(FORMER_ADDRESSES_MAX).collect();
-    quorate_frontend::spawn_permanent(search(cx.clone(), former));
-    let cx = cx.clone();
-    quorate_frontend::spawn_permanent(async move {
-        loop {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-            for member in cx.shared.links().values().filter_map(Link::peer) {
-                send_address_unless_connected(&cx, &member);
-            }
+    members.map(|member| member.address.clone()).take(FORMER_ADDRESSES_MAX).collect()
+}
+
+/// Sends this node's address to the members that have not connected back, until the node stops.
+pub(crate) async fn send_addresses(cx: ControlContext) {
+    loop {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        for member in cx.peers.links().values().filter_map(Link::peer) {
+            send_address_unless_connected(&cx, &member);
         }
-    });
+    }
 }
 
 /// Sends the cluster metadata over the link to `member`, unless that process has connected to this node.
@@ -55,7 +56,7 @@ pub(crate) fn send_address_unless_connected(cx: &ControlContext, member: &Peer) 
     if let Some(node) = member.node()
         && !cx.accept_policy.authorizer.is_connected(node, member.hello().process_id())
     {
-        send_metadata(&cx.shared, node);
+        cx.peers.send_metadata(node);
     }
 }
 
@@ -66,7 +67,7 @@ pub(crate) async fn dial_seed(
     timeout: Duration,
 ) -> Result<RpcClient, SessionError> {
     let config = cx.client_config(ExpectedNode::AnyNode);
-    let hello = cx.shared.hello();
+    let hello = cx.peers.hello();
     let options = SessionOptions { purpose: ConnectionPurpose::Control, handshake_timeout: timeout };
     let addresses = resolve(seed, LOOKUP_TIMEOUT).await?;
     let session = try_each(addresses, |at| connect(&cx.endpoint, config.clone(), at, None, &hello, options)).await?;
@@ -77,13 +78,13 @@ pub(crate) async fn dial_seed(
 }
 
 /// Looks up the configured names periodically, and contacts the seeds whenever a control link is down.
-async fn search(cx: ControlContext, former: Vec<HostPort>) {
-    let config = &cx.shared.config;
+pub(crate) async fn search(cx: ControlContext, former: Vec<HostPort>) {
+    let config = &cx.local.config;
     let mut all_resolved = false;
     let mut resolved_at = Instant::now();
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
-        let links = cx.shared.links();
+        let links = cx.peers.links();
         let connected: Vec<_> = links.values().filter_map(Link::peer).map(|peer| peer.address()).collect();
         let is_complete = connected.len() == links.len();
         if is_complete && all_resolved && resolved_at.elapsed() < RECHECK_INTERVAL {
@@ -98,7 +99,7 @@ async fn search(cx: ControlContext, former: Vec<HostPort>) {
             configured.filter_map(|resolved| Some(resolved.as_ref().err()?.to_string())).collect();
         all_resolved = errors.is_empty();
         resolved_at = Instant::now();
-        cx.shared.set_resolve_errors(errors.into_iter().collect());
+        cx.peers.set_resolve_errors(errors.into_iter().collect());
         if is_complete {
             continue;
         }
@@ -121,12 +122,12 @@ async fn exchange_metadata(
     seed: SocketAddr,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let client = dial_seed(cx, &seed.into(), HANDSHAKE_TIMEOUT).await?;
-    let (Some(node), Some(ours)) = (client.peer().node(), cx.shared.metadata()) else { return Ok(()) };
+    let (Some(node), Some(ours)) = (client.peer().node(), cx.cluster.metadata()) else { return Ok(()) };
     // A node certificate alone gives no right to read or change the metadata, and only members have links.
-    if cx.shared.links().get(&node).ok_or("the seed is not a member")?.is_up() {
+    if cx.peers.links().get(&node).ok_or("the seed is not a member")?.is_up() {
         return Ok(());
     }
-    cx.shared.quarantine.check(Some(node))?;
+    cx.cluster.quarantine().check(Some(node))?;
     // The metadata of a clone would list the member at the clone's address.
     cx.accept_policy.authorizer.authorize_hello(client.peer().identity(), client.peer().hello(), seed)?;
     let reply = client.call(Kind::Metadata, ours.to_record().into(), HANDSHAKE_TIMEOUT).await?;

@@ -26,14 +26,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_frontend::PollCounter;
-use quorate_protocol::wire::{NodeComponent, NodeFault};
+use quorate_protocol::wire::{NodeComponent, NodeFault, NodeMoves};
 use quorate_storage::chunk_dir_path;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
 use self::disk_probe::DiskProbe;
-use crate::shard::inbox::ShardInput;
-use crate::state::NodeShared;
+use crate::peers::Peers;
+use crate::state::disks::Disks;
+use crate::state::inbox::ShardInput;
+use crate::state::inboxes::ShardInboxes;
+use crate::state::local::LocalNode;
 
 /// The interval between samples. Times are counted in samples, so a suspended process does not wake up unhealthy.
 const TICK: Duration = Duration::from_millis(500);
@@ -161,6 +164,17 @@ struct WatchedDisk {
     failing: StallTimer,
 }
 
+/// The parts of the node that the health check samples.
+pub(crate) struct HealthSources {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) inboxes: ShardInboxes,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) disks: Arc<Disks>,
+    pub(crate) health: Arc<SharedHealth>,
+    /// Returns the state of the partitions on this node.
+    pub(crate) moves: Box<dyn Fn() -> NodeMoves + Send>,
+}
+
 /// The state of the thread that runs the health check.
 #[derive(Default)]
 pub(crate) struct HealthCheck {
@@ -186,15 +200,15 @@ pub(crate) struct HealthCheck {
 
 impl HealthCheck {
     /// Starts the health check, which runs until the returned sender is dropped.
-    pub(crate) fn start(shared: Arc<NodeShared>) -> io::Result<mpsc::Sender<()>> {
-        let config = &shared.config;
+    pub(crate) fn start(sources: HealthSources) -> io::Result<mpsc::Sender<()>> {
+        let config = &sources.local.config;
         let mut directories = vec![(NodeComponent::DataDisk, "the data disk", config.data_dir.clone())];
-        if config.storage.chunk_dir.is_some() || shared.chunk_file_system.is_some() {
+        if config.storage.chunk_dir.is_some() || sources.disks.chunk_file_system.is_some() {
             let path = chunk_dir_path(&config.data_dir, config.storage.chunk_dir.as_deref());
             directories.push((NodeComponent::ChunkDisk, "the chunk disk", path));
         }
         let timer = StallTimer::default();
-        let mut check = Self { shards: vec![timer; shared.inboxes.len()], ..Self::default() };
+        let mut check = Self { shards: vec![timer; sources.inboxes.len()], ..Self::default() };
         for (component, name, path) in directories {
             let probe = DiskProbe::start(&path)?;
             check.disks.push(WatchedDisk { component, name, probe, stalled: timer, failing: timer });
@@ -202,27 +216,27 @@ impl HealthCheck {
         let (stop, stopped) = mpsc::channel();
         std::thread::Builder::new().name("health".to_owned()).spawn(move || {
             while stopped.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
-                shared.health.publish(&check.sample(&shared));
+                sources.health.publish(&check.sample(&sources));
             }
         })?;
         Ok(stop)
     }
 
-    fn sample(&mut self, shared: &NodeShared) -> HealthState {
+    fn sample(&mut self, sources: &HealthSources) -> HealthState {
         let mut state = HealthState::default();
         self.check_descriptors(&mut state);
         self.check_disks(&mut state);
-        self.check_table_files(shared, &mut state);
+        self.check_table_files(sources, &mut state);
         let is_host_healthy = state.faults.is_empty();
-        self.check_storage(shared, &mut state);
-        if let Some((thread, time)) = self.stalled_thread(shared) {
+        self.check_storage(sources, &mut state);
+        if let Some((thread, time)) = self.stalled_thread(sources) {
             self.explain_stall(&thread, time, &mut state);
         }
         let is_stalled = |component| is_host_healthy && state.has_fault(component);
         let threads = self.thread_restart.time_while(is_stalled(NodeComponent::Threads));
         let database = self.database_restart.time_while(is_stalled(NodeComponent::DataDisk));
         state.needs_restart = threads >= THREAD_RESTART_AFTER || database >= DATABASE_RESTART_AFTER;
-        self.moves.sample(Some(move_progress(shared)));
+        self.moves.sample(Some(move_progress(sources)));
         state.moves_idle_for = self.moves.elapsed;
         state
     }
@@ -254,8 +268,9 @@ impl HealthCheck {
     }
 
     /// Checks for a disk that takes the probe's new data, but cannot read old data.
-    fn check_table_files(&mut self, shared: &NodeShared, state: &mut HealthState) {
-        let time = self.table_files.time_while(shared.storage_stats.io.are_tables_unreadable.load(Ordering::Relaxed));
+    fn check_table_files(&mut self, sources: &HealthSources, state: &mut HealthState) {
+        let time =
+            self.table_files.time_while(sources.disks.storage_stats.io.are_tables_unreadable.load(Ordering::Relaxed));
         if time >= FAILURE_MIN {
             let description = "the data disk has failed to read most table files".to_owned();
             state.add_disk_failure(NodeComponent::DataDisk, description, time);
@@ -263,8 +278,8 @@ impl HealthCheck {
     }
 
     /// Checks the store's own operations, which can hang in one file or sector while the probes succeed.
-    fn check_storage(&mut self, shared: &NodeShared, state: &mut HealthState) {
-        let io = &shared.storage_stats.io;
+    fn check_storage(&mut self, sources: &HealthSources, state: &mut HealthState) {
+        let io = &sources.disks.storage_stats.io;
         self.caught_up.time_while(!io.is_catching_up.load(Ordering::Relaxed));
         let is_write_stall = self.is_write_stall();
         let kinds =
@@ -285,7 +300,7 @@ impl HealthCheck {
         if time >= STALL_MIN {
             state.add_write_stall(time);
         }
-        let time = shared.storage_stats.chunks().stalled_for;
+        let time = sources.disks.storage_stats.chunks().stalled_for;
         if time >= STALL_MIN {
             state.add(NodeComponent::ChunkDisk, "the chunk disk has not responded".to_owned(), time);
         }
@@ -304,22 +319,22 @@ impl HealthCheck {
     }
 
     /// Samples all threads, and returns one that is stalled. Of several, it is the one for which the others may wait.
-    fn stalled_thread(&mut self, shared: &NodeShared) -> Option<(String, Duration)> {
+    fn stalled_thread(&mut self, sources: &HealthSources) -> Option<(String, Duration)> {
         let mut stalled = None;
-        let http_threads = shared.health.http_threads.get().map_or(&[][..], Vec::as_slice);
+        let http_threads = sources.health.http_threads.get().map_or(&[][..], Vec::as_slice);
         self.http_threads.resize(http_threads.len(), StallTimer::default());
         for ((name, polls), timer) in http_threads.iter().zip(&mut self.http_threads) {
             if let Some(time) = timer.sample(Some(polls.get())) {
                 stalled = Some((name.clone(), time));
             }
         }
-        if shared.gossip().is_none() {
+        if sources.peers.gossip().is_none() {
             return stalled;
         }
-        if let Some(time) = self.control.sample(Some(shared.health.control_turns.load(Ordering::Relaxed))) {
+        if let Some(time) = self.control.sample(Some(sources.health.control_turns.load(Ordering::Relaxed))) {
             stalled = Some(("the control thread".to_owned(), time));
         }
-        for (number, (inbox, timer)) in shared.inboxes.iter().zip(&mut self.shards).enumerate() {
+        for (number, (inbox, timer)) in sources.inboxes.iter().zip(&mut self.shards).enumerate() {
             if let Some(time) = timer.sample(Some(inbox.status_cache().turns.load(Ordering::Relaxed))) {
                 stalled = Some((format!("shard {number}"), time));
             }
@@ -349,11 +364,11 @@ impl HealthCheck {
 }
 
 /// Returns a number that changes with the layout, and whenever a move or a transfer on this node advances.
-fn move_progress(shared: &NodeShared) -> u64 {
+fn move_progress(sources: &HealthSources) -> u64 {
     let mut hasher = DefaultHasher::new();
-    let moves = shared.moves();
+    let moves = (sources.moves)();
     moves.layout.hash(&mut hasher);
-    shared.cached_reports().for_each(|(_, report)| report.counters.transfer_received_items.hash(&mut hasher));
+    sources.inboxes.cached_reports().for_each(|(_, report)| report.counters.transfer_received_items.hash(&mut hasher));
     for copy in moves.copies.iter().filter(|copy| copy.is_moving) {
         // A learner also grows by exchanges. Any other copy grows by the writes of clients.
         (copy.partition, &copy.role, (copy.role == "learner").then_some(copy.bytes)).hash(&mut hasher);

@@ -1,7 +1,6 @@
 //! The last 15 minutes of a node's client requests, which the web console charts. They are kept only in memory.
 
 use std::collections::VecDeque;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,7 +12,10 @@ use quorate_protocol::wire::{
     SAMPLES_MAX,
 };
 
-use crate::state::NodeShared;
+use super::measurements::Measurements;
+use crate::clock::Clock;
+use crate::state::disks::{Disks, file_system_id};
+use crate::state::inboxes::ShardInboxes;
 
 /// The samples of a node's request counts.
 #[derive(Debug)]
@@ -56,6 +58,12 @@ impl ActivityLog {
         self.rejected.lock().record(ClientInterface::Quic, code.into());
     }
 
+    /// Returns the node's reply to an `Activity` request.
+    pub(crate) fn report(&self, disks: &Disks) -> NodeActivity {
+        let samples = self.samples.lock().iter().copied().collect();
+        NodeActivity { samples, disk_used: disks.data.last().used, file_system: self.file_system.clone() }
+    }
+
     /// Adds the requests of the last `elapsed`. Intervals that the node missed get empty samples, so that the position
     /// of each sample still gives its age.
     fn push(&self, elapsed: Duration, counts: RequestCounts, dynamodb: DynamoDbCounts) {
@@ -68,36 +76,24 @@ impl ActivityLog {
     }
 }
 
-/// Returns the node's reply to an `Activity` request.
-pub(crate) fn report(shared: &NodeShared) -> NodeActivity {
-    let samples = shared.activity.samples.lock().iter().copied().collect();
-    NodeActivity { samples, disk_used: shared.disk_space.last().used, file_system: shared.activity.file_system.clone() }
-}
-
 /// Samples the counts of the shards and of the HTTP listeners until the node stops.
-pub(crate) async fn run(shared: Arc<NodeShared>) {
-    let mut sampled_at = shared.clock.instant();
+pub(crate) async fn run(measurements: Arc<Measurements>, inboxes: ShardInboxes, clock: Clock) {
+    let mut sampled_at = clock.instant();
     let mut sampled = RequestCounts::default();
     let mut sampled_dynamodb = DynamoDbCounts::default();
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let now = shared.clock.instant();
-        let mut total = shared.http.client_requests();
-        total.merge(&shared.activity.rejected.lock());
-        shared.cached_reports().for_each(|(_, report)| total.merge(&report.client_requests));
-        let dynamodb = shared.activity.dynamodb_counts();
+        let now = clock.instant();
+        let mut total = measurements.http.client_requests();
+        total.merge(&measurements.activity.rejected.lock());
+        inboxes.cached_reports().for_each(|(_, report)| total.merge(&report.client_requests));
+        let dynamodb = measurements.activity.dynamodb_counts();
         let added = dynamodb.combine(sampled_dynamodb, u64::saturating_sub);
-        shared.activity.push(now.since(sampled_at), total.since(&sampled), added);
+        measurements.activity.push(now.since(sampled_at), total.since(&sampled), added);
         sampled_at = now;
         sampled = total;
         sampled_dynamodb = dynamodb;
     }
-}
-
-/// Identifies a file system by the running kernel and the device. Its own UUID is equal on cloned machines.
-pub(crate) fn file_system_id(path: &Path) -> Option<String> {
-    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(format!("{}/{}", boot_id.trim(), path.metadata().ok()?.dev()))
 }
 
 #[cfg(test)]

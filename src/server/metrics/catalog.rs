@@ -22,7 +22,7 @@ use super::families::{
 };
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
-use crate::state::role_name;
+use crate::state::shard_report::role_name;
 
 /// The function that extracts a metric's value from a stats snapshot.
 #[derive(Debug, Clone, Copy)]

@@ -10,8 +10,9 @@ use quorate_report::condition::PurgeCondition;
 use quorate_shard::{PEERS_MAX, REQUEST_KIND_LABELS, Verb, VerbStats};
 
 use super::samples::Samples;
-use super::snapshot::{NodeStats, PeerLinkStats};
+use super::snapshot::NodeStats;
 use crate::requests::{OperationTotals, TableTotals};
+use crate::state::shard_report::PeerLinkStats;
 
 /// The client operations that have their own `operation` label value.
 const VERBS: [Verb; 2] = [Verb::Get, Verb::Put];

@@ -30,6 +30,7 @@
 //! | `samples` | The samples of one row, in the types of the `prometheus` crate |
 //! | `snapshot` | `NodeStats`, the copy of all stats that a scrape reads |
 //! | `exposition` | Rendering in the Prometheus text format |
+//! | `measurements` | `Measurements`, the handle to the counters and samples that no other part owns |
 //! | `process` | Process stats from `/proc` |
 //! | `activity` | The recent request counts that the web console charts |
 
@@ -37,6 +38,7 @@ pub(crate) mod activity;
 mod catalog;
 mod exposition;
 mod families;
+pub(crate) mod measurements;
 pub(crate) mod performance;
 pub(crate) mod process;
 mod samples;
@@ -45,7 +47,7 @@ mod snapshot;
 pub use catalog::{Metric, catalog};
 pub(crate) use exposition::render;
 pub use samples::MetricKind;
-pub(crate) use snapshot::{MemberCounts, NodeStats, PeerLinkStats, ProcessStats, TurnStats};
+pub(crate) use snapshot::{NodeStats, ProcessStats};
 
 #[cfg(test)]
 mod tests;

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{NodePerformance, SAMPLE_INTERVAL};
+use quorate_storage::SharedStats;
 use quorate_transport::TransportStats;
 
-use crate::state::NodeShared;
+use super::measurements::Measurements;
 
 /// The number of packets that a link must lose in an interval for its rate to mean anything.
 const LOST_PACKETS_MIN: u64 = 4;
@@ -40,12 +41,16 @@ impl Totals {
 }
 
 /// Updates the figures until the node stops.
-pub(crate) async fn run(shared: Arc<NodeShared>, transport: Arc<TransportStats>) {
+pub(crate) async fn run(
+    measurements: Arc<Measurements>,
+    storage_stats: Arc<SharedStats>,
+    transport: Arc<TransportStats>,
+) {
     let mut totals = Totals::default();
     let mut previous = NodePerformance::default();
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let fsyncs = shared.storage_stats.snapshot().fsync_times;
+        let fsyncs = storage_stats.snapshot().fsync_times;
         let now = Totals { fsyncs: fsyncs.count(), fsync_seconds: fsyncs.sum(), packets: transport.packets_by_node() };
         let latest = now.since(&totals);
         let lasting = |(node, percent): &(NodeId, u8)| {
@@ -57,7 +62,7 @@ pub(crate) async fn run(shared: Arc<NodeShared>, transport: Arc<TransportStats>)
         };
         let packet_loss = latest.packet_loss.iter().filter_map(lasting).collect();
         let fsync_time = latest.fsync_time.min(previous.fsync_time);
-        *shared.performance.lock() = NodePerformance { fsync_time, packet_loss };
+        *measurements.performance.lock() = NodePerformance { fsync_time, packet_loss };
         totals = now;
         previous = latest;
     }

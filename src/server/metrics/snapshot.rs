@@ -9,10 +9,8 @@ use std::time::Duration;
 use quorate_dynamodb_http::DynamoDbStats;
 use quorate_frontend::HttpStats;
 use quorate_protocol::access::QuotaStatus;
-use quorate_protocol::latency::LinkStats;
 use quorate_protocol::membership;
-use quorate_protocol::types::{BatchSizes, Histogram, Instant, PartitionId, Seconds};
-use quorate_protocol::view::PeerIndex;
+use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::wire::NodeStatus;
 use quorate_report::findings::{FindingKind, Severity};
 use quorate_s3::ObjectStats;
@@ -20,8 +18,9 @@ use quorate_shard::{Counters, MoveStatus, RequestStats};
 use quorate_storage::StorageStats;
 use quorate_transport::QuicStats;
 
+use crate::peers::membership::MemberCounts;
 use crate::requests::TableTotals;
-use crate::shard::status::ShardReport;
+use crate::state::shard_report::ShardReport;
 
 /// A snapshot of all statistics of a node, from which its metrics are rendered.
 #[derive(Debug, Clone)]
@@ -119,34 +118,6 @@ impl NodeStats {
         let reports = self.shards.iter().filter(|shard| shard.hints > 0);
         reports.map(|shard| shard.oldest_hint + self.now.since(shard.at)).max().unwrap_or_default()
     }
-}
-
-/// The state of one shard's links to a connected peer.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct PeerLinkStats {
-    pub(crate) peer: PeerIndex,
-    pub(crate) stats: LinkStats,
-    /// The size of the large requests that wait for the links.
-    pub(crate) queued_bytes: usize,
-}
-
-/// Histograms of the duration and batch sizes of a shard's event loop iterations.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct TurnStats {
-    pub(crate) times: Histogram<Seconds>,
-    pub(crate) queued: Histogram<BatchSizes>,
-    pub(crate) commit_times: Histogram<Seconds>,
-}
-
-/// The number of members in each failure detector state.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct MemberCounts {
-    /// Members that reply to probes.
-    pub(crate) alive: u64,
-    /// Members that missed a probe but can still refute the suspicion.
-    pub(crate) suspect: u64,
-    /// Members that did not refute a suspicion in time.
-    pub(crate) unreachable: u64,
 }
 
 /// The resource usage of the process, as reported by the operating system.

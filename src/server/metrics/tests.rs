@@ -19,8 +19,10 @@ use quorate_transport::QuicStats;
 
 use super::catalog::MetricSource;
 use super::*;
+use crate::peers::membership::MemberCounts;
 use crate::requests::{OperationTotals, TableTotals};
-use crate::shard::status::ShardReport;
+use crate::state::shard_report::PeerLinkStats;
+use crate::state::shard_report::ShardReport;
 
 /// Every allowed label, with the bound on its values. Each value costs Prometheus one time series.
 const LABELS: &[(&str, &str)] = &[

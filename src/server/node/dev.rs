@@ -40,10 +40,10 @@ use quorate_protocol::settings::{Setting, SettingError};
 use quorate_protocol::types::{ClusterId, TableOwner};
 use quorate_protocol::wire::{ClusterSpec, Failure};
 
-use super::startup_phase::PhaseReporter;
 use super::{Node, NodeError, NodeMode, NodeOptions};
 use crate::BuildInfo;
 use crate::clock::Clock;
+use crate::startup_phase::PhaseReporter;
 
 /// Maximum number of nodes in a development cluster.
 pub const NODES_MAX: u16 = 16;
@@ -373,7 +373,7 @@ impl DevRunner<'_> {
     /// Lets the nodes become ready, and writes the files for clients. Scripts wait for `client.toml`, so it comes last.
     fn publish(&mut self, key: AccessKey, reused: bool) -> Result<DevCluster, DevError> {
         self.key = Some(key.clone());
-        self.nodes.values().for_each(|node| node.shared.readiness.finish_setup());
+        self.nodes.values().for_each(|node| node.handles.readiness.finish_setup());
         let numbers = || self.nodes.keys().copied();
         let nodes: Vec<SocketAddr> =
             numbers().map(|number| control_address(self.options, number)).collect::<Result<_, _>>()?;
@@ -472,7 +472,7 @@ impl DevRunner<'_> {
         let member = self.nodes.values().find(|node| node.is_member());
         let node = member.ok_or_else(|| DevError::Create(Failure::uninitialized()))?;
         let runtime = super::run::runtime().map_err(|source| DevError::node("dev".to_owned(), source.into()))?;
-        let shards = ShardClient::new(node.shared.clone(), RetryPolicy::Persistent, TableOwner::ObjectStore);
+        let shards = ShardClient::new(node.handles.backend.clone(), RetryPolicy::Persistent, TableOwner::ObjectStore);
         let objects = ObjectStore::new(NodeItemStore::for_node(shards));
         let creations = self.options.buckets.iter().map(|bucket| create_bucket(&objects, bucket));
         runtime.block_on(try_join_all(creations)).map(drop)

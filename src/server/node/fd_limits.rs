@@ -60,7 +60,7 @@ impl FdLimits {
     pub(crate) fn cap_threads(self, config: &ServerConfig) -> StorageConfig {
         // Each thread keeps files open that RocksDB cannot close.
         let threads_max = u16::try_from(self.table_files / 32).unwrap_or(u16::MAX);
-        let compactions_max = threads_max.min(super::disk_space::compactions_max(config));
+        let compactions_max = threads_max.min(crate::state::disk_space::compactions_max(config));
         StorageConfig {
             read_threads: config.storage.read_threads.min(threads_max.into()),
             compaction_threads: config.storage.compaction_threads.min(compactions_max),

@@ -6,9 +6,9 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::reload::ConfigReloader;
-use super::startup_phase::NodePhase;
 use super::{Node, NodeError, NodeOptions};
-use crate::audit::{Action, record_local};
+use crate::audit::Action;
+use crate::startup_phase::NodePhase;
 use crate::systemd::supervisor::{Supervisor, SupervisorEvent};
 
 /// The interval at which the main thread checks whether the node has stopped.
@@ -92,26 +92,26 @@ fn run_supervised(
         return node.join();
     }
     let Signals { runtime, stop, hangup } = signals;
-    let cert_reload = node.shared.cert_reload.clone();
+    let cert_reload = node.handles.certificates.reload.clone();
     // The certificate reloader runs asynchronously and logs its own result.
     reloader.subscribe("certificates", &[], move |_| {
         cert_reload.trigger();
         Ok(None)
     });
     let mut threshold = slow_requests;
-    let shared = node.shared.clone();
+    let requests = node.handles.requests.clone();
     reloader.subscribe("slow requests", &["log.slow_requests"], move |config| {
         let wanted = config.log.slow_requests;
         if wanted == threshold {
             return Ok(None);
         }
-        shared.requests.set_slow_threshold(wanted);
+        requests.set_slow_threshold(wanted);
         threshold = wanted;
         let describe = |time: Duration| format!("threshold set to {}", humantime::format_duration(time));
         Ok(Some(wanted.map_or_else(|| "logging disabled".to_owned(), describe)))
     });
     ready(&node);
-    supervisor.send(SupervisorEvent::Ready(node.shared.health.clone()));
+    supervisor.send(SupervisorEvent::Ready(node.handles.health.clone()));
     loop {
         let reload = runtime.block_on(async {
             tokio::select! {
@@ -123,14 +123,15 @@ fn run_supervised(
             break;
         }
         supervisor.send(SupervisorEvent::Reloading);
-        let audit = |change: &str, outcome| record_local(&node.shared, Action::new("config.reload", change), outcome);
+        let audit =
+            |change: &str, outcome| node.handles.auditor.record_local(Action::new("config.reload", change), outcome);
         supervisor.send(SupervisorEvent::Reloaded(reloader.reload(audit)));
     }
     if !stop.has_arrived {
         return node.join();
     }
     supervisor.send(SupervisorEvent::Phase(NodePhase::Stopping));
-    node.shared.readiness.start_drain();
+    node.handles.readiness.start_drain();
     // A second signal ends the drain early.
     runtime.block_on(async { tokio::time::timeout(drain_time, stop.wait(|| node.is_finished())).await.unwrap_or(()) });
     node.stop();

@@ -17,8 +17,7 @@ use quorate_protocol::version::CausalContext;
 use quorate_protocol::wire::{RequestBody, WriteMode};
 use tokio::sync::{Mutex, mpsc};
 
-use crate::shard::inbox::{Inbox, ShardInput};
-use crate::state::NodeShared;
+use crate::state::inbox::{Inbox, ShardInput};
 
 /// The number of items that are read concurrently.
 const BATCH_MAX: usize = 64;
@@ -53,28 +52,28 @@ impl HeldDeletes {
     pub(crate) fn push(&self, meter: Arc<StorageMeter>, inbox: Arc<Inbox>, input: ShardInput) {
         self.sender.send(HeldDelete { meter, inbox, input }).expect("the queue owns its receiver");
     }
-}
 
-/// Passes on or refuses each held delete, until the node stops.
-pub(super) async fn run(shared: &Arc<NodeShared>) {
-    let store = shared.item_store().with_timeout(READ_TIMEOUT);
-    let mut receiver = shared.quotas.held_deletes.receiver.lock().await;
-    let mut batch = Vec::new();
-    let mut passed = BTreeSet::new();
-    let mut period_start = Instant::now();
-    while receiver.recv_many(&mut batch, BATCH_MAX).await > 0 {
-        if period_start.elapsed() >= PERIOD {
-            period_start = Instant::now();
-            passed.clear();
-        }
-        let reads: Vec<_> = batch.iter().map(|held| find_removed(&store, decoded_body(&held.input))).collect();
-        let removed = join_all(reads).await;
-        for (HeldDelete { meter, inbox, input }, removed) in batch.drain(..).zip(removed) {
-            let frees_space = removed.is_some_and(|address| passed.insert(address));
-            if frees_space {
-                inbox.push(input);
-            } else {
-                input.reject(&meter.no_room());
+    /// Passes on or refuses each held delete, until the node stops.
+    pub(super) async fn run(&self, store: &NodeItemStore) {
+        let store = store.with_timeout(READ_TIMEOUT);
+        let mut receiver = self.receiver.lock().await;
+        let mut batch = Vec::new();
+        let mut passed = BTreeSet::new();
+        let mut period_start = Instant::now();
+        while receiver.recv_many(&mut batch, BATCH_MAX).await > 0 {
+            if period_start.elapsed() >= PERIOD {
+                period_start = Instant::now();
+                passed.clear();
+            }
+            let reads: Vec<_> = batch.iter().map(|held| find_removed(&store, decoded_body(&held.input))).collect();
+            let removed = join_all(reads).await;
+            for (HeldDelete { meter, inbox, input }, removed) in batch.drain(..).zip(removed) {
+                let frees_space = removed.is_some_and(|address| passed.insert(address));
+                if frees_space {
+                    inbox.push(input);
+                } else {
+                    input.reject(&meter.no_room());
+                }
             }
         }
     }

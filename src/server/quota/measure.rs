@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_dynamodb::tables::{TableName, read_definition};
-use quorate_frontend::{Backend as _, ClientIdentity, NodeItemStore, RetryPolicy, ShardClient, StorageMeter};
+use quorate_frontend::{Backend, ClientIdentity, NodeItemStore, RetryPolicy, ShardClient, StorageMeter};
 use quorate_model::jobs::{Claim, JobKey, JobKind, JobOwners, JobRunner, JobSet, JobSpec, ScheduleRef, Slice};
 use quorate_model::registers::SpawningStore;
 use quorate_pki::Role;
@@ -20,8 +20,7 @@ use quorate_protocol::types::{DYNAMODB_TOTAL_TABLE, PartitionId, TableOwner};
 use quorate_protocol::wire::{RANGE_ITEMS_MAX, ScanRequest, UsageRequest};
 use tokio::time::sleep;
 
-use super::{RECORD_BYTES_MIN, ROUND_INTERVAL};
-use crate::state::NodeShared;
+use super::{QuotaControl, RECORD_BYTES_MIN, ROUND_INTERVAL};
 
 /// The number of partitions whose usage is requested concurrently.
 const USAGE_CONCURRENCY: usize = 64;
@@ -34,18 +33,19 @@ const SUMS: JobKind = JobKind::new("table_quota", 100);
 const SCAN: JobKind = JobKind { is_serial: true, ..JobKind::new("table_quota_scan", 10) };
 
 /// Measures the tables for which this node is responsible, until it stops.
-pub(crate) async fn run_measurements(shared: Arc<NodeShared>) {
+pub(crate) async fn run_measurements(backend: Arc<dyn Backend>, quotas: Arc<QuotaControl>, store: NodeItemStore) {
     let jobs = TableJobs {
-        store: shared.item_store(),
-        shards: ShardClient::new(shared.clone(), RetryPolicy::FailFast, TableOwner::Node),
-        client: ClientIdentity::Principal(Role::Node(shared.node)),
-        shared: shared.clone(),
+        store,
+        shards: ShardClient::new(backend.clone(), RetryPolicy::FailFast, TableOwner::Node),
+        client: ClientIdentity::Principal(Role::Node(backend.node())),
+        backend: backend.clone(),
+        quotas,
     };
     let runner = JobRunner::new(1);
-    runner.schedule().insert(JobSpec::new(&SUMS, "", 0, JobOwners::Members, Task::Sums), shared.instant());
+    runner.schedule().insert(JobSpec::new(&SUMS, "", 0, JobOwners::Members, Task::Sums), backend.instant());
     loop {
         sleep(ROUND_INTERVAL).await;
-        shared.record_job_ages(runner.schedule().success_ages(shared.instant()));
+        backend.record_job_ages(runner.schedule().success_ages(backend.instant()));
         runner.spawn_workers(&jobs);
     }
 }
@@ -58,7 +58,8 @@ const fn counted_bytes(usage: Usage) -> u64 {
 
 #[derive(Clone)]
 struct TableJobs {
-    shared: Arc<NodeShared>,
+    backend: Arc<dyn Backend>,
+    quotas: Arc<QuotaControl>,
     store: NodeItemStore,
     shards: Arc<ShardClient>,
     client: ClientIdentity,
@@ -78,13 +79,13 @@ impl JobSet for TableJobs {
     }
 
     fn rank(&self, owners: JobOwners) -> Option<usize> {
-        self.shared.job_rank(owners)
+        self.backend.job_rank(owners)
     }
 
     async fn step(&self, claim: &mut Claim<Task>, schedule: &ScheduleRef<Task>) -> Result<Slice<String>, String> {
         let Task::Scan(scan) = &mut claim.task else { return Ok(self.add_up(claim.is_standby, schedule).await) };
         let slice = scan.advance(self).await;
-        Ok(Slice { reading: self.shared.instant().since(claim.started), ..slice })
+        Ok(Slice { reading: self.backend.instant().since(claim.started), ..slice })
     }
 
     fn report(&self, key: &JobKey, error: &String) {
@@ -96,7 +97,7 @@ impl TableJobs {
     /// Records the usage of the tables that all partitions track by name, and starts scans for the others.
     async fn add_up(&self, is_standby: bool, schedule: &ScheduleRef<Task>) -> Slice<String> {
         let started = Instant::now();
-        let meters = self.shared.quotas.meters();
+        let meters = self.quotas.meters();
         let is_due = |(_, meter): &(&String, &Arc<StorageMeter>)| !is_standby || meter.is_overdue(started);
         let mut sums: Vec<_> = meters.tables.iter().filter(is_due).map(|meter| (meter, TableSum::default())).collect();
         let dynamodb_meters: Vec<_> = meters.dynamodb.iter().filter(is_due).collect();
@@ -104,7 +105,7 @@ impl TableJobs {
         if sums.is_empty() && dynamodb_meters.is_empty() {
             return slice;
         }
-        let Some(view) = self.shared.view() else { return slice };
+        let Some(view) = self.backend.view() else { return slice };
         let requests: Vec<_> = view.layout.partitions().map(|partition| UsageRequest { partition }).collect();
         let TableJobs { shards, client, .. } = self;
         let fetch = async |request: &UsageRequest| (request.partition, shards.usage(client, request, TIMEOUT).await);
@@ -138,7 +139,7 @@ impl TableJobs {
             let scan =
                 TableScan { meter: meter.clone(), started, sum, dynamodb, tables, table: 0, after: Bytes::new() };
             let job = JobSpec::new(&SCAN, name, id, JobOwners::ThisNode, Task::Scan(Box::new(scan)));
-            schedule.with(|schedule| schedule.insert(job, self.shared.instant()));
+            schedule.with(|schedule| schedule.insert(job, self.backend.instant()));
         };
         for ((name, meter), sum) in sums {
             if sum.untracked.is_empty() {

@@ -23,7 +23,7 @@ use futures_util::future::{join_all, join3};
 use parking_lot::RwLock;
 use quorate_dynamodb::streams::STREAM_BYTES_MIN;
 use quorate_dynamodb::tables::TableName;
-use quorate_frontend::StorageMeter;
+use quorate_frontend::{NodeItemStore, StorageMeter};
 use quorate_http::MemberQuery;
 use quorate_model::objects::{BucketName, added_bytes};
 use quorate_model::registers::is_lock_value;
@@ -37,10 +37,13 @@ use quorate_protocol::wire::{
 use tokio::time::sleep;
 
 use self::held_deletes::HeldDeletes;
-pub(crate) use self::measure::run_measurements;
 use self::rate_meter::RateMeter;
-use crate::cluster::member_queries;
-use crate::state::NodeShared;
+use crate::peers::Peers;
+use crate::state::cluster::ClusterState;
+use crate::state::disks::Disks;
+use crate::state::local::LocalNode;
+
+pub(crate) use self::measure::run_measurements;
 
 /// The pause between two measurements, and between two exchanges with the other members.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -298,30 +301,38 @@ impl QuotaControl {
 
 /// Returns a function that gives the maximum size of the streams of a DynamoDB table. They do not count toward its
 /// storage quota, but may be only as large as that.
-pub(crate) fn stream_limit(shared: &Arc<NodeShared>) -> impl Fn(&TableName) -> u64 + Send + Sync + use<> {
-    let shared = Arc::downgrade(shared);
+pub(crate) fn stream_limit(
+    local: &LocalNode,
+    disks: Arc<Disks>,
+    quotas: Arc<QuotaControl>,
+) -> impl Fn(&TableName) -> u64 + Send + Sync + use<> {
+    let stream_bytes_max = local.config.storage.stream_bytes_max;
     move |table| {
-        let Some(shared) = shared.upgrade() else { return u64::MAX };
-        let disk = shared.disk_space.last();
+        let disk = disks.data.last();
         let default = disk.used.map_or(u64::MAX, |used| used.saturating_add(disk.space.free) / STREAM_DISK_DIVISOR);
-        let configured = shared.config.storage.stream_bytes_max.map_or(default, quorate_config::ByteSize::as_bytes);
-        let quota = shared.quotas.dynamodb_meter(table.as_str()).map(|meter| meter.status(Instant::now()).limit);
+        let configured = stream_bytes_max.map_or(default, quorate_config::ByteSize::as_bytes);
+        let quota = quotas.dynamodb_meter(table.as_str()).map(|meter| meter.status(Instant::now()).limit);
         configured.min(quota.unwrap_or(u64::MAX)).max(STREAM_BYTES_MIN)
     }
 }
 
 /// Keeps the meters up to date until the node stops. A member that does not reply cannot delay the refills.
-pub(crate) async fn run(shared: Arc<NodeShared>) {
-    join3(run_refills(&shared), run_exchanges(&shared), held_deletes::run(&shared)).await;
+pub(crate) async fn run(
+    quotas: Arc<QuotaControl>,
+    cluster: Arc<ClusterState>,
+    peers: Arc<Peers>,
+    store: NodeItemStore,
+) {
+    join3(run_refills(&quotas, &cluster), run_exchanges(&quotas, &peers), quotas.held_deletes.run(&store)).await;
 }
 
-async fn run_refills(shared: &NodeShared) {
+async fn run_refills(quotas: &QuotaControl, cluster: &ClusterState) {
     let mut last = Instant::now();
     loop {
-        sleep(if shared.quotas.with_meters(|_| ()).is_some() { REFILL_INTERVAL } else { ROUND_INTERVAL }).await;
-        let meters = shared.quotas.meters();
+        sleep(if quotas.with_meters(|_| ()).is_some() { REFILL_INTERVAL } else { ROUND_INTERVAL }).await;
+        let meters = quotas.meters();
         let now = Instant::now();
-        if let Some(metadata) = shared.metadata() {
+        if let Some(metadata) = cluster.metadata() {
             let purge_after = metadata.effective_settings().purge_after();
             meters.storage().for_each(|meter| meter.sample(now, purge_after));
         }
@@ -330,19 +341,19 @@ async fn run_refills(shared: &NodeShared) {
     }
 }
 
-async fn run_exchanges(shared: &NodeShared) {
+async fn run_exchanges(quotas: &QuotaControl, peers: &Peers) {
     let mut last = Instant::now();
     loop {
         sleep(ROUND_INTERVAL).await;
         let now = Instant::now();
         let elapsed = now.duration_since(std::mem::replace(&mut last, now));
-        if shared.quotas.with_meters(|_| ()).is_none() {
+        if quotas.with_meters(|_| ()).is_none() {
             continue;
         }
-        let meters = shared.quotas.meters();
+        let meters = quotas.meters();
         meters.principals.values().for_each(|meter| meter.sample_demand(elapsed));
-        let members: Vec<_> = shared.links().iter().filter(|(_, link)| link.is_up()).map(|(node, _)| *node).collect();
-        let queries = members.into_iter().map(|node| member_queries::send(shared, node, MemberQuery::Quotas));
+        let members: Vec<_> = peers.links().iter().filter(|(_, link)| link.is_up()).map(|(node, _)| *node).collect();
+        let queries = members.into_iter().map(|node| peers.query(node, MemberQuery::Quotas));
         let replies = join_all(queries).await.into_iter().flatten();
         meters
             .merge_reports(replies.filter_map(|reply| decode_control(&reply.body, "quota usage").ok()).collect(), now);

@@ -161,7 +161,7 @@ fn entry_of(address: &Address, layout: &Layout) -> KeyLoad {
 }
 
 /// Combines the entries of `report` that are about the same key or partition.
-pub(super) fn add_up(report: &mut HotKeys) {
+pub(crate) fn add_up(report: &mut HotKeys) {
     report.keys.sort_by_key(|key| key.id);
     report.keys.dedup_by(|next, first| {
         if next.id == first.id {
@@ -181,7 +181,7 @@ pub(super) fn add_up(report: &mut HotKeys) {
 }
 
 /// Returns whether a key has too few samples to be told from the many that are requested rarely.
-pub(super) fn is_noise(key: &KeyLoad, window: Duration) -> bool {
+pub(crate) fn is_noise(key: &KeyLoad, window: Duration) -> bool {
     key.queue < 2 && key.load.requests * window.as_secs_f64().max(1.0) < 2.5 * f64::from(SAMPLE_INTERVAL)
 }
 

@@ -1,4 +1,4 @@
-//! The uses of [`RequestRecord`]s, which all front ends and the shards' drivers hand to [`NodeShared::record_request`].
+//! The uses of [`RequestRecord`]s, which all front ends and the shards' drivers hand to [`RequestLog::record`].
 //!
 //! ```text
 //!   record --+--> table_counts   the metrics of the busiest tables and buckets
@@ -6,24 +6,21 @@
 //!            +--> retained       `quorate trace`; also limits the log of slow, failed and refused requests
 //! ```
 //!
-//! `trace` replaces the IDs in a record with names, `hot_keys` samples the keys of requests, and `queries` combines the
-//! replies of all members.
-//!
-//! [`NodeShared::record_request`]: quorate_frontend::Backend::record_request
+//! `trace` replaces the IDs in a record with names, and `hot_keys` samples the keys of requests.
 
 mod access_log;
 pub(crate) mod hot_keys;
-pub(crate) mod queries;
+
 mod retained;
 mod table_counts;
 mod trace;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use quorate_config::ServerConfig;
 use quorate_frontend::request_record::{Outcome, RequestRecord, ResourceAccess, plain_name};
 use quorate_protocol::wire::{ClientInterface, RequestTrace, TraceQuery};
 
@@ -31,8 +28,11 @@ use self::access_log::AccessLog;
 use self::hot_keys::KeySampler;
 use self::retained::{RecordClass, RetainedRecords};
 use self::table_counts::TableCounts;
+use crate::peers::Peers;
+use crate::state::cluster::ClusterState;
+use crate::state::local::LocalNode;
+
 pub(crate) use self::table_counts::{OperationTotals, TableTotals};
-use crate::state::NodeShared;
 
 /// The latency from which a request is kept as a slow one, even if `log.slow_requests` is higher.
 const SLOW_TRACE: Duration = Duration::from_millis(100);
@@ -42,6 +42,9 @@ const NANOS_PER_BYTE: u64 = 20;
 /// The node's records of its users' requests.
 #[derive(Debug)]
 pub(crate) struct RequestLog {
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterState>,
+    peers: Arc<Peers>,
     /// The value of `log.slow_requests` in nanoseconds, or `u64::MAX` if it is off.
     slow_nanos: AtomicU64,
     state: Mutex<State>,
@@ -65,8 +68,12 @@ pub(crate) struct ServedRequest {
 }
 
 impl RequestLog {
-    pub(crate) fn new(config: &ServerConfig) -> Self {
+    pub(crate) fn new(local: &Arc<LocalNode>, cluster: Arc<ClusterState>, peers: Arc<Peers>) -> Self {
+        let config = &local.config;
         let log = Self {
+            local: local.clone(),
+            cluster,
+            peers,
             slow_nanos: AtomicU64::default(),
             state: Mutex::default(),
             access_log: config.log.access_file.clone().map(|path| AccessLog::start(path, &config.name)),
@@ -108,6 +115,51 @@ impl RequestLog {
         self.lock().tables.totals()
     }
 
+    /// Counts, logs and keeps the record of a finished request.
+    pub(crate) fn record(&self, record: RequestRecord) {
+        if let Some(access_log) = &self.access_log {
+            access_log.write(&record, self.local.clock.now().wall_time);
+        }
+        let bytes = record.bytes_in.saturating_add(record.bytes_out);
+        let transfer_time = record.client_time + Duration::from_nanos(bytes.saturating_mul(NANOS_PER_BYTE));
+        let latency = if record.is_long_poll { Duration::ZERO } else { record.elapsed.saturating_sub(transfer_time) };
+        let threshold = self.slow_threshold();
+        let is_error = record.outcome != Outcome::Served;
+        let is_authorized = record.checked_resources().all(|(_, access)| access == ResourceAccess::Authorized);
+        let class = match record.outcome {
+            // A client without a grant must not cause warnings about a table, for example by closing its connection.
+            _ if is_error && !is_authorized => RecordClass::Refused,
+            _ if latency >= threshold => RecordClass::Slow,
+            _ if latency >= SLOW_TRACE && !is_error => RecordClass::Slow,
+            Outcome::Served => RecordClass::Ordinary,
+            Outcome::Invalid | Outcome::Denied => RecordClass::Refused,
+            Outcome::Failed | Outcome::OverQuota => RecordClass::Failed,
+        };
+        let mut totals = OperationTotals { requests: 1, errors: is_error.into(), bytes, time: record.elapsed };
+
+        let mut state = self.lock();
+        for (name, access) in record.checked_resources() {
+            state.tables.add(record.interface, name, access, record.is_write, totals);
+            totals.bytes = 0;
+        }
+        let history = state.retained.history(&record.client, class);
+        let is_logged = is_error || latency >= threshold;
+        let line = if is_logged { history.admit_line(record.started.after(record.elapsed)) } else { None };
+        let line = line.map(|suppressed| (record.clone(), suppressed));
+        let evicted = state.retained.insert(class, record);
+        drop(state);
+        drop(evicted);
+        if let Some((record, suppressed)) = line {
+            trace::log(&trace::describe(self, &record), class, suppressed);
+        }
+    }
+
+    /// Returns this node's records that match `query`.
+    pub(crate) fn traces(&self, query: TraceQuery) -> Vec<RequestTrace> {
+        let records = self.lock().retained.find(query);
+        records.iter().map(|record| trace::describe(self, record)).collect()
+    }
+
     /// Waits until the access log is written, but at most a few seconds.
     pub(crate) fn flush(&self) {
         self.access_log.iter().for_each(AccessLog::flush);
@@ -116,50 +168,4 @@ impl RequestLog {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
-}
-
-/// Counts, logs and keeps the record of a finished request.
-pub(crate) fn record(node: &NodeShared, record: RequestRecord) {
-    let log = &node.requests;
-    if let Some(access_log) = &log.access_log {
-        access_log.write(&record, node.clock.now().wall_time);
-    }
-    let bytes = record.bytes_in.saturating_add(record.bytes_out);
-    let transfer_time = record.client_time + Duration::from_nanos(bytes.saturating_mul(NANOS_PER_BYTE));
-    let latency = if record.is_long_poll { Duration::ZERO } else { record.elapsed.saturating_sub(transfer_time) };
-    let threshold = log.slow_threshold();
-    let is_error = record.outcome != Outcome::Served;
-    let is_authorized = record.checked_resources().all(|(_, access)| access == ResourceAccess::Authorized);
-    let class = match record.outcome {
-        // A client without a grant must not cause warnings about a table, for example by closing its connection.
-        _ if is_error && !is_authorized => RecordClass::Refused,
-        _ if latency >= threshold => RecordClass::Slow,
-        _ if latency >= SLOW_TRACE && !is_error => RecordClass::Slow,
-        Outcome::Served => RecordClass::Ordinary,
-        Outcome::Invalid | Outcome::Denied => RecordClass::Refused,
-        Outcome::Failed | Outcome::OverQuota => RecordClass::Failed,
-    };
-    let mut totals = OperationTotals { requests: 1, errors: is_error.into(), bytes, time: record.elapsed };
-
-    let mut state = log.lock();
-    for (name, access) in record.checked_resources() {
-        state.tables.add(record.interface, name, access, record.is_write, totals);
-        totals.bytes = 0;
-    }
-    let history = state.retained.history(&record.client, class);
-    let is_logged = is_error || latency >= threshold;
-    let line = if is_logged { history.admit_line(record.started.after(record.elapsed)) } else { None };
-    let line = line.map(|suppressed| (record.clone(), suppressed));
-    let evicted = state.retained.insert(class, record);
-    drop(state);
-    drop(evicted);
-    if let Some((record, suppressed)) = line {
-        trace::log(&trace::describe(node, &record), class, suppressed);
-    }
-}
-
-/// Returns this node's records that match `query`.
-pub(crate) fn traces(node: &NodeShared, query: TraceQuery) -> Vec<RequestTrace> {
-    let records = node.requests.lock().retained.find(query);
-    records.iter().map(|record| trace::describe(node, record)).collect()
 }

@@ -2,24 +2,23 @@
 
 use std::time::Duration;
 
-use quorate_frontend::Backend as _;
 use quorate_frontend::request_record::{Outcome, RequestRecord, kind_name};
 use quorate_protocol::ring::partition_of;
 use quorate_protocol::timeline::{Component, Span};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{Kind, RequestTrace, Step, TraceSpan};
 
+use super::RequestLog;
 use super::retained::RecordClass;
-use crate::state::NodeShared;
 
 /// The number of causes that a trace names.
 const CAUSES_MAX: usize = 4;
 
-pub(super) fn describe(node: &NodeShared, record: &RequestRecord) -> RequestTrace {
-    let view = node.view();
+pub(super) fn describe(log: &RequestLog, record: &RequestRecord) -> RequestTrace {
+    let view = log.cluster.view();
     let label = |(step, peer): Component| {
         let name = view.as_ref().zip(peer).map(|(view, peer)| view.name_of(peer));
-        step_label(step, name.as_ref().unwrap_or(&node.config.name))
+        step_label(step, name.as_ref().unwrap_or(&log.local.config.name))
     };
     // Each request to a shard was added when it ended.
     let mut groups: Vec<_> = record.timeline.spans.chunk_by(|_, next| next.depth > 0).collect();
@@ -31,12 +30,12 @@ pub(super) fn describe(node: &NodeShared, record: &RequestRecord) -> RequestTrac
         duration: span.duration(),
         is_unfinished: span.is_unfinished,
     };
-    let age = u64::try_from(node.instant().since(record.started).as_millis()).unwrap_or(u64::MAX);
+    let age = u64::try_from(log.local.clock.instant().since(record.started).as_millis()).unwrap_or(u64::MAX);
     let key = record.timeline.key.zip(view.as_ref());
     RequestTrace {
         id: record.id,
-        node: node.config.name.clone(),
-        time: WallTime::from_millis(node.now().as_millis().saturating_sub(age)),
+        node: log.local.config.name.clone(),
+        time: WallTime::from_millis(log.peers.corrected_time().as_millis().saturating_sub(age)),
         elapsed: record.elapsed,
         api: record.interface.as_str().to_owned(),
         principal: record.client.to_string(),

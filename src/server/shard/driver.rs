@@ -16,30 +16,29 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_frontend::{ShardReply, spawn};
+use quorate_frontend::ShardReply;
 use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, Reply, Step};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Reply, Step};
 use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState, deadline_of};
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage, SharedStats};
-use quorate_transport::{FrameSender, MemoryBudget, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
+use quorate_transport::{MemoryBudget, SendError, StreamClass, failure_frame};
 use slab::Slab;
-use tokio::sync::oneshot;
 use tokio::time::Sleep;
 
 use super::ack_batch::AckBatch;
+use super::context::ShardHandles;
 use super::fair_queue::{FairQueue, PoolSlot, QueuedRequest, RequestMemory, expiry_failure};
-use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::ShardLinks;
-use super::reporter::{Origin, Reporter, RequestSummary, Steps};
-use super::status::{PUBLISH_INTERVAL, ShardReport};
+use super::reporter::{Reporter, RequestSummary, Steps};
 use crate::clock::Clock;
 use crate::limits::admission::{Admission, AdmissionPermit};
-use crate::metrics::{PeerLinkStats, TurnStats};
-use crate::state::NodeShared;
+use crate::reply::{dropped_reply_failure, send_reply, send_reply_within};
+use crate::state::inbox::{Inbox, Origin, ReplyTo, ShardInput};
+use crate::state::inboxes::ShardInboxes;
+use crate::state::shard_report::{PUBLISH_INTERVAL, PeerLinkStats, ShardReport, TurnStats};
 
 /// Maximum number of inputs that a shard handles per event loop iteration. With small requests, this limits the delay
 /// of replies to a few milliseconds.
@@ -71,7 +70,7 @@ pub(crate) struct ShardDriver<'db> {
     number: usize,
     inbox: Arc<Inbox>,
     /// The inboxes of all shards of this node, for forwarding misrouted requests.
-    inboxes: Vec<Arc<Inbox>>,
+    inboxes: ShardInboxes,
     links: ShardLinks,
     clock: Clock,
     sources: Slab<PendingReply>,
@@ -126,29 +125,29 @@ impl<'db> ShardDriver<'db> {
         storage: ShardStorage<'db>,
         number: usize,
         links: ShardLinks,
-        node: &Arc<NodeShared>,
+        node: &ShardHandles,
     ) -> Self {
         let inbox = node.inboxes.get(number).cloned().expect("a node has an inbox per shard");
         Self {
             storage_stats: node.storage_stats.clone(),
             queue: FairQueue::new(shard.request_bytes_max()),
-            admission: node.admission.clone(),
-            shard_replies: node.shard_replies.clone(),
+            admission: node.limits.admission.clone(),
+            shard_replies: node.limits.shard_replies.clone(),
             shard,
             storage,
             number,
             inbox,
             inboxes: node.inboxes.clone(),
             links,
-            clock: node.clock,
+            clock: node.local.clock,
             sources: Slab::new(),
             acks: AckBatch::default(),
             sequence: 0,
             sync_requested: 0,
             stop_at: None,
             turns: TurnStats::default(),
-            reporter: Reporter::new(node.clone()),
-            turn_at: node.clock.instant(),
+            reporter: Reporter::new(node.requests.clone()),
+            turn_at: node.local.clock.instant(),
             outputs: Vec::new(),
             published_at: Instant::default(),
             published_conditions: [false; 3],
@@ -585,57 +584,6 @@ fn charge_reply(
     ShardReply { charge: Some(Box::new((charge, permit))), ..reply.into() }
 }
 
-/// Queues a reply on the requester's stream. If it does not fit, tries to send a short error instead.
-pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
-    send_reply_within(sender, bytes, None);
-}
-
-/// Returns a channel for a shard's reply, which is sent on as the encoded frame that `map` makes of it.
-pub(crate) fn map_reply(
-    sender: &FrameSender,
-    map: impl FnOnce(Frame) -> Bytes + Send + 'static,
-) -> oneshot::Sender<Frame> {
-    let sender = sender.clone();
-    let (reply_tx, reply_rx) = oneshot::channel();
-    spawn(async move {
-        if let Ok(reply) = reply_rx.await {
-            send_reply(&sender, map(reply));
-        }
-    });
-    reply_tx
-}
-
-/// Like [`send_reply`], but the reply is replaced by an error if its link cannot deliver it within `timeout`.
-fn send_reply_within(sender: &FrameSender, bytes: Bytes, timeout: Option<Duration>) {
-    let correlation = bytes.get(CORRELATION_RANGE).and_then(|field| field.try_into().ok()).map(u64::from_be_bytes);
-    let kind = bytes.get(KIND_OFFSET).copied().and_then(Kind::from_u8);
-    let failure = if kind == Some(Kind::ChangesReply) && sender.bytes_ahead_of(bytes.len()) > POLL_BACKLOG_BYTES_MAX {
-        dropped_reply_failure(kind)
-    } else {
-        match sender.try_send_within(bytes, timeout) {
-            Ok(()) | Err(SendError::Closed) => return,
-            Err(SendError::Full { .. }) => dropped_reply_failure(kind),
-            Err(error @ SendError::TooLarge { .. }) => Failure::new(FailureCode::TooLarge, error.to_string()),
-        }
-    };
-    if let Some(correlation) = correlation {
-        // If even the error does not fit, the requester is not reading and will time out.
-        sender.try_send(failure_frame(correlation, &failure)).unwrap_or_default();
-    }
-}
-
-/// Returns the error that replaces a reply of the given kind.
-fn dropped_reply_failure(kind: Option<Kind>) -> Failure {
-    let text = "the reply was dropped because too many unread replies are queued on this node; retry with backoff; a \
-        write may have taken effect, so reuse its write ID";
-    let failure = Failure::overloaded(text, REPLY_BACKLOG_RETRY_AFTER);
-    match kind {
-        // `Overloaded` would tell the sender of an `Update` that it was not applied.
-        Some(Kind::UpdateReply | Kind::Error) => Failure { code: FailureCode::TimedOut, ..failure },
-        _ => failure,
-    }
-}
-
 /// Removes the reply destination of a request, and releases its slot.
 fn take_source(sources: &mut Slab<PendingReply>, queue: &mut FairQueue, source: Source) -> Option<PendingReply> {
     let pending = sources.try_remove(usize::try_from(source.id.as_u64()).ok()?)?;
@@ -647,18 +595,9 @@ fn take_source(sources: &mut Slab<PendingReply>, queue: &mut FairQueue, source: 
 
 /// The size up to which a reply for a front end is not charged, which keeps small requests cheap.
 const UNCHARGED_REPLY_BYTES: usize = 8 * 1024;
-/// The position of the kind in an encoded frame.
-const KIND_OFFSET: usize = 5;
-/// The byte range of the correlation ID in an encoded frame.
-const CORRELATION_RANGE: std::ops::Range<usize> = 8..16;
-/// The backlog of a stream above which it takes no pages of feed logs. One write can end hundreds of polls at once, and
-/// their pages must leave room for other replies. Their watches retry.
-const POLL_BACKLOG_BYTES_MAX: usize = SEND_QUEUE_BYTES_MAX / 4;
 /// The time for which a reply may wait for its link even if its request's deadline is nearer, as that of a long
 /// poll is.
 const REPLY_WAIT_MIN: Duration = Duration::from_millis(100);
-/// The retry delay suggested when replies back up because of slow readers or a slow network.
-const REPLY_BACKLOG_RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Maximum time that a stopping shard waits for requests in flight.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -666,6 +605,8 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
+    use quorate_protocol::wire::Kind;
 
     #[test]
     fn large_replies_that_a_front_end_has_not_received_are_bounded() {
@@ -680,17 +621,5 @@ mod tests {
         });
         assert_eq!(replies.map(|reply| reply.reply.kind().unwrap()), [Kind::GetReply, Kind::Error, Kind::GetReply]);
         assert_eq!(budget.used(), 0);
-    }
-
-    #[test]
-    fn dropped_reply_does_not_rule_out_an_update() {
-        for kind in [Kind::UpdateReply, Kind::Error] {
-            let frame = Frame::new(
-                quorate_protocol::wire::Header::new(kind, 1, 0, quorate_protocol::ring::LayoutId::default()),
-                Bytes::new(),
-            );
-            let code = dropped_reply_failure(Kind::from_u8(frame.to_bytes()[KIND_OFFSET])).code;
-            assert!(code.may_have_applied() && code.is_retryable());
-        }
     }
 }

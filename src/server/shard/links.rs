@@ -20,15 +20,19 @@ use quorate_transport::{
     TransportStats, client_config,
 };
 
-use super::inbox::{Inbox, ShardInput};
-use crate::state::NodeShared;
+use crate::limits::NodeLimits;
+use crate::peers::Peers;
+use crate::state::cluster::ClusterState;
+use crate::state::inbox::{Inbox, ShardInput};
 
 /// The QUIC endpoint, credentials and input queue that all of a shard's outgoing connections to peers share.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkContext {
     pub(crate) endpoint: quinn::Endpoint,
     pub(crate) credentials: ReloadableCredentials,
-    pub(crate) shared: Arc<NodeShared>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) cluster: Arc<ClusterState>,
+    pub(crate) limits: Arc<NodeLimits>,
     pub(crate) stats: Arc<TransportStats>,
     pub(crate) inbox: Arc<Inbox>,
     /// The index of the local shard that owns the outgoing connections.
@@ -63,11 +67,6 @@ impl PeerLinks {
     }
 }
 
-/// Returns the links from the shards of this node to those of a member. As many lead the other way.
-pub(crate) fn mesh_to(shared: &NodeShared, member: &Peer) -> LinkMesh {
-    LinkMesh::new(shared.inboxes.len(), member.hello().shard_ports.len())
-}
-
 /// The outgoing connections of one shard to all peers. A peer counts as up only if all of those to it are up.
 #[derive(Debug)]
 pub(crate) struct ShardLinks {
@@ -89,7 +88,7 @@ impl ShardLinks {
             match self.peers.get_mut(index) {
                 Some(peer) if !view.registry.is_member(*id) => {
                     std::mem::take(&mut peer.links).values().for_each(Link::stop);
-                    self.cx.shared.reachability.set_links(*id, self.cx.shard, Vec::new());
+                    self.cx.peers.reachability.set_links(*id, self.cx.shard, Vec::new());
                 }
                 Some(_) => {}
                 None => self.peers.push(PeerLinks {
@@ -124,10 +123,10 @@ impl ShardLinks {
                 None => drop(state.links.insert(shard, start_link(&cx, state.id, address, peer, shard))),
             }
         }
-        cx.shared.reachability.set_links(state.id, cx.shard, state.links.values().cloned().collect());
+        cx.peers.reachability.set_links(state.id, cx.shard, state.links.values().cloned().collect());
         // The remaining links may have reconnected already, and then report nothing more.
         let now_up = state.is_up();
-        cx.shared.reachability.set(state.id, cx.shard, now_up);
+        cx.peers.reachability.set(state.id, cx.shard, now_up);
         (std::mem::replace(&mut state.was_up, now_up) != now_up).then_some(now_up)
     }
 
@@ -152,7 +151,7 @@ impl ShardLinks {
         // Report every disconnect, even if the link is already up again, because frames in flight were lost.
         let changed = now_up != state.was_up || (!up && !now_up);
         state.was_up = now_up;
-        self.cx.shared.reachability.set(state.id, self.cx.shard, now_up);
+        self.cx.peers.reachability.set(state.id, self.cx.shard, now_up);
         changed.then_some(now_up)
     }
 
@@ -211,19 +210,19 @@ struct ShardLink {
 
 impl LinkOwner for ShardLink {
     fn queue_quota(&self) -> Option<ClientQuota> {
-        Some(self.cx.shared.budgets.member_queues.quota(&Role::Node(self.node)))
+        Some(self.cx.limits.budgets.member_queues.quota(&Role::Node(self.node)))
     }
 
     fn connect_options(&self) -> ConnectOptions {
         let crypto = quic_client_config(&self.cx.credentials.current(), ExpectedNode::Node(self.node))
             .expect("credentials are validated for TLS when they are loaded");
         let config = client_config(crypto, ConnectionPurpose::Data);
-        ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.shared.hello() }
+        ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.peers.hello() }
     }
 
     fn authorize(&self, remote: &Peer) -> Result<(), String> {
-        self.cx.shared.quarantine.check(remote.node())?;
-        self.cx.shared.format_gate.admit(remote, ConnectionPurpose::Data).map_err(|mismatch| mismatch.to_string())
+        self.cx.cluster.quarantine().check(remote.node())?;
+        self.cx.cluster.format_gate.admit(remote, ConnectionPurpose::Data).map_err(|mismatch| mismatch.to_string())
     }
 
     fn on_up(&self, _: &Peer) {
@@ -232,7 +231,7 @@ impl LinkOwner for ShardLink {
 
     fn on_frame(&self, frame: Frame) {
         if frame.header.reports_late_arrival() {
-            crate::cluster::clock_skew::handle_late_write(&self.cx.shared, self.peer);
+            self.cx.peers.handle_late_write(self.peer);
         }
         self.cx.inbox.push(ShardInput::Reply { peer: self.peer, frame });
     }

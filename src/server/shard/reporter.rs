@@ -7,13 +7,11 @@
 //! | A node that has forwarded it | A `Timings` frame before the reply, and from there to that node's timeline |
 
 use std::collections::VecDeque;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_frontend::request_record::{RequestRecord, ResourceAccess, kind_name};
-use quorate_frontend::{Backend as _, ClientIdentity};
 use quorate_protocol::access::Resource;
 use quorate_protocol::timeline::{Span, Timeline};
 use quorate_protocol::types::Instant;
@@ -24,9 +22,9 @@ use quorate_protocol::wire::{
 };
 use quorate_shard::{Shard, Source};
 
-use crate::requests::ServedRequest;
 use crate::requests::hot_keys::Target;
-use crate::state::NodeShared;
+use crate::requests::{RequestLog, ServedRequest};
+use crate::state::inbox::{Origin, QuicClient};
 
 /// The latency from which a reply to a front end has steps. It keeps an allocation off the path of cached reads.
 const STEPS_MIN: Duration = Duration::from_millis(1);
@@ -35,25 +33,6 @@ const DELAY_MIN: Duration = Duration::from_millis(20);
 const STALLS_MAX: usize = 8;
 /// The size of a request above which its table's name is copied, so that the name does not keep the value in memory.
 const SHARED_BODY_BYTES_MAX: usize = 4_096;
-
-/// The sender of a request, as far as reports depend on it.
-#[derive(Debug, Clone)]
-pub(crate) enum Origin {
-    /// A QUIC client that requests items.
-    Client(Arc<QuicClient>),
-    /// A front end or a background job of this node.
-    FrontEnd,
-    /// A node that has forwarded a client's request, and gets its `Timings`.
-    Forwarder,
-    /// Any other sender, on whose requests nothing is reported.
-    Other,
-}
-
-#[derive(Debug)]
-pub(crate) struct QuicClient {
-    pub(crate) identity: ClientIdentity,
-    pub(crate) address: IpAddr,
-}
 
 /// The facts about a request that the report on it needs once it has its reply.
 #[derive(Debug)]
@@ -116,7 +95,7 @@ pub(super) enum Steps {
 }
 
 pub(super) struct Reporter {
-    node: Arc<NodeShared>,
+    requests: Arc<RequestLog>,
     pub(super) client_requests: RequestCounts,
     served: Vec<ServedRequest>,
     /// The latest intervals in which the shard did not run, oldest first.
@@ -124,8 +103,8 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    pub(super) fn new(node: Arc<NodeShared>) -> Self {
-        Self { node, client_requests: RequestCounts::default(), served: Vec::new(), stalls: VecDeque::new() }
+    pub(super) fn new(requests: Arc<RequestLog>) -> Self {
+        Self { requests, client_requests: RequestCounts::default(), served: Vec::new(), stalls: VecDeque::new() }
     }
 
     /// Begins to follow a request that the shard has yet to handle.
@@ -135,7 +114,7 @@ impl Reporter {
             shard.open_timeline(source);
         }
         if matches!(summary.origin, Origin::Client(_) | Origin::FrontEnd)
-            && self.node.requests.keys.selects(source.arrived)
+            && self.requests.keys.selects(source.arrived)
             && let Some(kind) = frame.kind().filter(|kind| kind.is_item_request())
         {
             let target = if kind == Kind::Range { Target::Range } else { Target::Item };
@@ -163,12 +142,12 @@ impl Reporter {
     ) -> Steps {
         let elapsed = now.since(source.arrived);
         if let Some(target) = &summary.sample {
-            self.node.requests.keys.record(target, summary.bytes + reply.body_bytes(), &shard.view().layout, now);
+            self.requests.keys.record(target, summary.bytes + reply.body_bytes(), &shard.view().layout, now);
         }
         match &summary.origin {
             Origin::Client(client) => {
                 let is_error = reply.kind() == Some(Kind::Error);
-                if !is_error && !self.node.requests.needs_record(elapsed) {
+                if !is_error && !self.requests.needs_record(elapsed) {
                     self.client_requests.record(ClientInterface::Quic, RequestOutcome::Served(elapsed));
                     let is_write = Kind::from_u8(summary.header.kind).is_some_and(Kind::is_write);
                     let bytes = (summary.bytes + reply.body_bytes()) as u64;
@@ -183,7 +162,7 @@ impl Reporter {
                 record.bytes_out = reply.body_bytes() as u64;
                 record.timeline = self.timeline(shard, source, now);
                 self.client_requests.record(ClientInterface::Quic, record.outcome.counted(elapsed));
-                self.node.record_request(record);
+                self.requests.record(record);
                 Steps::None
             }
             Origin::FrontEnd if elapsed >= STEPS_MIN => Steps::ForFrontEnd(self.timeline(shard, source, now)),
@@ -197,7 +176,7 @@ impl Reporter {
 
     /// Counts the requests of a turn that have no record.
     pub(super) fn flush(&mut self) {
-        self.node.requests.count_served(&mut self.served);
+        self.requests.count_served(&mut self.served);
     }
 
     fn timeline(&self, shard: &mut Shard, source: Source, now: Instant) -> Timeline {

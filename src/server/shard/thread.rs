@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use quorate_frontend::request_record::ResourceAccess;
-use quorate_frontend::{Backend as _, ClientIdentity, spawn_permanent, spawn_transient};
+use quorate_frontend::{ClientIdentity, spawn_permanent, spawn_transient};
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
 use quorate_protocol::replica::ReadError;
@@ -23,15 +23,15 @@ use quorate_transport::{
 };
 use tokio::sync::oneshot;
 
+use super::context::ShardHandles;
 use super::driver::{ShardDriver, ShardExit};
-use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::{LinkContext, ShardLinks};
 use super::poll_guard::poll_guard;
-use super::reporter::{Origin, QuicClient, RequestSummary};
+use super::reporter::RequestSummary;
 use crate::audit;
-use crate::limits::accept::{AcceptPolicy, Acceptor, SessionHandler};
+use crate::peers::accept::{AcceptPolicy, Acceptor, SessionHandler};
 use crate::quota::QuotaAdmission;
-use crate::state::NodeShared;
+use crate::state::inbox::{Inbox, Origin, QuicClient, ReplyTo, ShardInput};
 
 /// The parameters for spawning a shard thread and binding its port.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(crate) struct ShardThreadOptions {
     pub(crate) credentials: ReloadableCredentials,
     pub(crate) secret: NodeSecret,
     pub(crate) stats: Arc<TransportStats>,
-    pub(crate) shared: Arc<NodeShared>,
+    pub(crate) handles: ShardHandles,
 }
 
 /// The message that activates a shard thread once the node is a cluster member.
@@ -113,13 +113,14 @@ fn run(
         let crypto = quic_server_config(&options.credentials.current())
             .expect("credentials are validated for TLS when they are loaded");
         let config = server_config(crypto, ConnectionPurpose::Data);
-        let endpoint = match bind(options.shared.shard_address(options.number), Some(config), Some(&options.secret)) {
-            Ok(endpoint) => endpoint,
-            Err(error) => {
-                drop(bound.send(Err(error)));
-                return ShardExit::Stopped;
-            }
-        };
+        let endpoint =
+            match bind(options.handles.local.shard_address(options.number), Some(config), Some(&options.secret)) {
+                Ok(endpoint) => endpoint,
+                Err(error) => {
+                    drop(bound.send(Err(error)));
+                    return ShardExit::Stopped;
+                }
+            };
         drop(bound.send(Ok(())));
         spawn_transient(reload_server_config(endpoint.clone(), renewals, ConnectionPurpose::Data));
         let startup = loop {
@@ -156,14 +157,16 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
     };
     // The chunk directory may lack files, and no exchange would notice.
     if accept_loss {
-        shard.scrub(options.shared.clock.now());
+        shard.scrub(options.handles.local.clock.now());
     }
     let number = usize::from(options.number);
-    let inbox = options.shared.inboxes.get(number).cloned().expect("a node has an inbox per shard");
+    let inbox = options.handles.inboxes.get(number).cloned().expect("a node has an inbox per shard");
     let cx = LinkContext {
         endpoint: endpoint.clone(),
         credentials: options.credentials.clone(),
-        shared: options.shared.clone(),
+        peers: options.handles.peers.clone(),
+        cluster: options.handles.cluster.clone(),
+        limits: options.handles.limits.clone(),
         stats: options.stats.clone(),
         inbox: inbox.clone(),
         shard: number,
@@ -172,12 +175,12 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
     let handler = ShardSessionHandler {
         inbox,
         stats: options.stats.clone(),
-        shared: options.shared.clone(),
+        handles: options.handles.clone(),
         credentials: options.credentials.clone(),
     };
     let accepting = spawn_permanent(acceptor.run(handler.clone()));
     let links = ShardLinks::new(cx, &view);
-    let driver = ShardDriver::new(shard, storage, number, links, &options.shared);
+    let driver = ShardDriver::new(shard, storage, number, links, &options.handles);
     drop(ready.send(Ok(handler)));
     let exit = Box::pin(driver.run()).await;
     accepting.abort();
@@ -202,28 +205,30 @@ pub(crate) async fn reload_server_config(
 pub(crate) struct ShardSessionHandler {
     inbox: Arc<Inbox>,
     stats: Arc<TransportStats>,
-    shared: Arc<NodeShared>,
+    handles: ShardHandles,
     credentials: ReloadableCredentials,
 }
 
 impl SessionHandler for ShardSessionHandler {
     fn hello(&self) -> Hello {
-        self.shared.hello()
+        self.handles.peers.hello()
     }
 
     /// Serves an incoming QUIC connection, applying access control and admission control to each request before it is
     /// queued for the shard.
     async fn serve(self, session: Session) -> SessionError {
-        if let Err(error) = self.shared.quarantine.check(session.peer().node()).map_err(SessionError::Unauthorized) {
+        if let Err(error) =
+            self.handles.cluster.quarantine().check(session.peer().node()).map_err(SessionError::Unauthorized)
+        {
             session.peer().close(quorate_transport::CloseCode::Unauthorized, &error.to_string());
             return error;
         }
-        if let Err(mismatch) = self.shared.format_gate.admit(session.peer(), ConnectionPurpose::Data) {
+        if let Err(mismatch) = self.handles.cluster.format_gate.admit(session.peer(), ConnectionPurpose::Data) {
             return mismatch.into();
         }
-        let admission = self.shared.admission.for_role(&session.peer().identity().role);
-        let Self { inbox, stats, credentials, shared } = self;
-        let clock = shared.clock;
+        let admission = self.handles.limits.admission.for_role(&session.peer().identity().role);
+        let Self { inbox, stats, credentials, handles } = self;
+        let clock = handles.local.clock;
         let gate = Some(inbox.gate());
         let identity = ClientIdentity::Principal(session.peer().identity().role.clone());
         let client = Arc::new(QuicClient { identity, address: session.peer().connection().remote_address().ip() });
@@ -234,12 +239,12 @@ impl SessionHandler for ShardSessionHandler {
                 Some(_) if frame.header.forwarded() => Origin::Forwarder,
                 Some(_) => Origin::Other,
             };
-            let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
-            let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
+            let authorized = handles.access.authorize_frame(&peer.identity().role, &frame);
+            let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&handles.auditor, peer, &frame));
             let access = ResourceAccess::of(&authorized);
             let admitted = authorized
-                .and_then(|()| shared.format_gate.check_request(peer.hello().supported_level(), &frame))
-                .and_then(|()| shared.quotas.admit_frame(&peer.identity().role, &frame));
+                .and_then(|()| handles.cluster.format_gate.check_request(peer.hello().supported_level(), &frame))
+                .and_then(|()| handles.quotas.admit_frame(&peer.identity().role, &frame));
             match admitted.and_then(|quota| Ok((quota, admission.admit_kind(frame.kind(), frame.body.len())?))) {
                 Ok((quota, permit)) => {
                     if frame.kind() == Some(Kind::Changes) {
@@ -247,16 +252,16 @@ impl SessionHandler for ShardSessionHandler {
                         frame.body = Bytes::copy_from_slice(&frame.body);
                     }
                     let reply_to = match frame.kind() {
-                        Some(Kind::Usage) => ReplyTo::Local(shared.access.usage_filter(peer, sender), permit),
+                        Some(Kind::Usage) => ReplyTo::Local(handles.access.usage_filter(peer, sender), permit),
                         Some(Kind::Scan | Kind::Snapshot)
-                            if shared.access.needs_scan_guard(&peer.identity().role, &frame) =>
+                            if handles.access.needs_scan_guard(&peer.identity().role, &frame) =>
                         {
-                            ReplyTo::Local(shared.access.scan_guard(peer, sender), permit)
+                            ReplyTo::Local(handles.access.scan_guard(peer, sender), permit)
                         }
                         Some(Kind::Changes) if peer.node().is_none() => {
-                            ReplyTo::Local(poll_guard(&shared, peer, sender, &frame), permit)
+                            ReplyTo::Local(poll_guard(&handles, peer, sender, &frame), permit)
                         }
-                        Some(Kind::Update) => match audit::frames::start(&shared, peer, &frame) {
+                        Some(Kind::Update) => match audit::frames::start(&handles.auditor, peer, &frame) {
                             Some(pending) => ReplyTo::Local(audit::frames::update_recorder(pending, sender), permit),
                             None => ReplyTo::Stream(sender.clone(), permit),
                         },
@@ -266,15 +271,15 @@ impl SessionHandler for ShardSessionHandler {
                     match quota {
                         QuotaAdmission::Immediate => inbox.push(input),
                         QuotaAdmission::AfterRead(meter) => {
-                            shared.quotas.held_deletes.push(meter, inbox.clone(), input);
+                            handles.quotas.held_deletes.push(meter, inbox.clone(), input);
                         }
                     }
                 }
                 Err(failure) => {
                     if let Origin::Client(_) = origin {
-                        shared.activity.record_rejected(failure.code);
+                        handles.measurements.activity.record_rejected(failure.code);
                         let summary = RequestSummary::new(origin, &frame.clone().into());
-                        shared.record_request(summary.to_record(&client, access, clock.instant(), Some(&failure)));
+                        handles.requests.record(summary.to_record(&client, access, clock.instant(), Some(&failure)));
                     }
                     // If the error does not fit, the peer is not reading replies anyway.
                     sender.try_send(failure_frame(frame.header.correlation, &failure)).unwrap_or_default();

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use super::cpu_progress::CpuProgress;
 use super::notify::{Notification, Notifier};
 use crate::health::SharedHealth;
-use crate::node::startup_phase::{NodePhase, PhaseReporter};
+use crate::startup_phase::{NodePhase, PhaseReporter};
 
 /// The interval between requests to extend systemd's start or stop timeout.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(5);

@@ -14,8 +14,8 @@ use quorate_protocol::types::plural;
 use quorate_server::BuildInfo;
 use quorate_server::node::reload::ConfigReloader;
 use quorate_server::node::run::Signals;
-use quorate_server::node::startup_phase::PhaseReporter;
 use quorate_server::node::{Node, NodeError, NodeMode, NodeOptions};
+use quorate_server::startup_phase::PhaseReporter;
 
 use super::build_info::{self, BUILD};
 use super::config::source_name;

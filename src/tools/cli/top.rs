@@ -1,8 +1,8 @@
 //! `quorate top`: a live view of every node's load.
 //!
-//! The command polls each node's control port for the stats that its shards already publish (`server/shard/status.rs`),
-//! so it adds no work to the request path. `rates` computes rates and quantiles from two consecutive snapshots, and
-//! `frame` draws them with sparklines of the recent samples.
+//! The command polls each node's control port for the stats that its shards already publish
+//! (`server/state/shard_report.rs`), so it adds no work to the request path. `rates` computes rates and quantiles from
+//! two consecutive snapshots, and `frame` draws them with sparklines of the recent samples.
 
 use std::io;
 use std::time::Duration;

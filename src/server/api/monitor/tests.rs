@@ -1,7 +1,7 @@
 //! Tests of status and metrics on a node without shard threads or a store, which shows that both only read memory.
 
 use quorate_config::ServerConfig;
-use quorate_frontend::Backend as _;
+use quorate_frontend::NodeClock as _;
 use quorate_pki::{Authority, CertTime, Credentials, ReloadableCredentials, Role};
 use quorate_protocol::membership::ClockReading;
 use quorate_protocol::ring::{RingParameters, Roster};
@@ -13,7 +13,8 @@ use quorate_shard::{Counters, RequestStats};
 
 use super::*;
 use crate::clock::Clock;
-use crate::shard::status::ShardReport;
+use crate::state::local::{LocalNode, NodeMode};
+use crate::state::shard_report::ShardReport;
 
 const NODES: u16 = 3;
 const PARTITIONS: u16 = 64;
@@ -31,18 +32,22 @@ fn monitor(shards: u16) -> NodeMonitor {
     let leaf = ca.issue("n1", Role::Node(me), HOUR, CertTime::now()).unwrap();
     let credentials = Credentials::from_leaf(&ca, &leaf, CertTime::now()).unwrap();
     let credentials = ReloadableCredentials::new(credentials);
-    let boot = (BootGeneration::new(1), DiskId::new(1), 1);
-    let shared = NodeShared::new(config, (me, CLUSTER), boot, Clock::start(), crate::BuildInfo::default());
-    let shared = Arc::new(shared);
-    let dynamodb = DynamoDbShared::new(shared.clone(), None);
-    NodeMonitor::new(
-        shared.clone(),
-        S3Shared::new(shared, None),
-        dynamodb,
-        Arc::default(),
-        credentials,
-        mpsc::channel(1).0,
-    )
+    let local = LocalNode {
+        id: me,
+        cluster: CLUSTER,
+        generation: BootGeneration::new(1),
+        disk: DiskId::new(1),
+        disk_epoch: 1,
+        build: crate::BuildInfo::default(),
+        config,
+        mode: NodeMode::Production,
+        derived_shards: None,
+        clock: Clock::start(),
+    };
+    let handles = Arc::new(NodeHandles::new(local, credentials, Arc::default(), Arc::default()));
+    let s3 = S3Shared::new(handles.backend.clone(), None);
+    let dynamodb = DynamoDbShared::new(handles.backend.clone(), None);
+    NodeMonitor::new(handles, s3, dynamodb, Arc::default(), mpsc::channel(1).0)
 }
 
 fn view() -> View {
@@ -83,7 +88,7 @@ fn scrape_does_not_wait_for_shards_or_disk() {
     let page = metrics_page(&monitor, Instant::now());
     assert!(page.contains("quorate_requests_total{operation=\"get\"} 0\n"), "{page}");
     assert!(page.contains("quorate_certificate_not_after_seconds{certificate=\"ca\"} "), "{page}");
-    for inbox in &monitor.shared.inboxes {
+    for inbox in monitor.handles.inboxes.iter() {
         let mut inputs = Vec::new();
         inbox.drain_into(&mut inputs);
         assert!(inputs.is_empty(), "a scrape must not send input to the shards: {inputs:?}");
@@ -94,8 +99,8 @@ fn scrape_does_not_wait_for_shards_or_disk() {
 #[test]
 fn scrape_of_64_partitions_renders_published_reports() {
     let monitor = monitor(2);
-    monitor.shared.set_view(Arc::new(view()));
-    for (shard, inbox) in (0..).zip(&monitor.shared.inboxes) {
+    monitor.handles.cluster.set_view(Arc::new(view()));
+    for (shard, inbox) in (0..).zip(monitor.handles.inboxes.iter()) {
         inbox.status_cache().publish(report(shard, 2));
     }
     let started = Instant::now();
@@ -122,10 +127,10 @@ fn joining_or_verification_invalidates_cached_status() {
     let monitor = monitor(1);
     assert_eq!((monitor.status().role.as_str(), monitor.status().layout), ("waiting", None));
     let view = Arc::new(view());
-    monitor.shared.set_view(view.clone());
+    monitor.handles.cluster.set_view(view.clone());
     assert_eq!((monitor.status().role.as_str(), monitor.status().layout), ("member", Some(view.layout.id())));
     for (verification, unverified) in [(Verification::Lost, true), (Verification::Verified, false)] {
-        monitor.shared.set_verification(verification);
+        monitor.handles.cluster.set_verification(verification);
         assert_eq!(monitor.status().unverified, unverified);
     }
 }
@@ -134,12 +139,12 @@ fn joining_or_verification_invalidates_cached_status() {
 #[test]
 fn connected_but_unreachable_members_do_not_make_a_quorum() {
     let monitor = monitor(1);
-    monitor.shared.set_view(Arc::new(view()));
+    monitor.handles.cluster.set_view(Arc::new(view()));
     let mut peers = monitor.status().peers;
     peers[0].connected = true;
     for (liveness, is_ready) in [("alive", true), ("suspect", true), ("unreachable", false)] {
         peers[0].liveness = liveness.to_owned();
-        assert_eq!(crate::readiness::check_quorum(&view(), &peers).is_ok(), is_ready, "{liveness}");
+        assert_eq!(crate::status::readiness::check_quorum(&view(), &peers).is_ok(), is_ready, "{liveness}");
     }
 }
 
@@ -147,14 +152,14 @@ fn connected_but_unreachable_members_do_not_make_a_quorum() {
 fn backend_corrects_a_clock_that_status_reports_as_wrong() {
     for offset_ms in [-3_600_000, 3_600_000] {
         let monitor = monitor(1);
-        let shared = &monitor.shared;
-        let now = shared.clock.now();
+        let handles = &monitor.handles;
+        let now = handles.local.clock.now();
         let theirs = now.wall_time.as_millis().saturating_sub_signed(offset_ms);
         for node in [2, 3].map(NodeId::new) {
             let reading = ClockReading::immediate(WallTime::from_millis(theirs), now.instant, now.wall_time);
-            shared.peer_clocks.record(node, reading);
+            handles.peers.clocks.record(node, reading);
         }
         assert_eq!(monitor.status().clock_skew_ms.signum(), offset_ms.signum());
-        assert!(Duration::from_millis(shared.now().as_millis().abs_diff(theirs)) < HOUR / 2, "{offset_ms}");
+        assert!(Duration::from_millis(handles.backend.now().as_millis().abs_diff(theirs)) < HOUR / 2, "{offset_ms}");
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use quorate_protocol::wire::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply};
 
-/// The maximum age of a busy shard's stats snapshot when it is requested (`server/shard/status.rs`). An idle shard's
-/// snapshot can be much older.
+/// The maximum age of a busy shard's stats snapshot when it is requested (`server/state/shard_report.rs`). An idle
+/// shard's snapshot can be much older.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_millis(250);
 
 /// A node's request rates, latencies and queue depth over one polling interval.

@@ -1,0 +1,245 @@
+//! The cluster's findings, for the metric `quorate_findings` and the log.
+//!
+//! The first reachable member polls all members and derives the findings. The others fetch its counts, which have a
+//! bounded size, so a round takes a number of requests that is linear in the number of members. A status lists all
+//! peers and partitions of its node, so the pause between rounds grows with the cluster too. A scrape only reads the
+//! result of the latest round.
+//!
+//! The member that polls also passes the reports to its [`Healer`]. A member that is down can neither store nor audit
+//! a decision, so it polls only for itself, and the next member takes over.
+//!
+//! A node fetches only from members with lower IDs, so a result cannot circulate after its author has stopped.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use quorate_http::MemberQuery;
+use quorate_protocol::membership::MemberState;
+use quorate_protocol::ring::HealingInput;
+use quorate_protocol::types::NodeId;
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{NodeMoves, NodeStatus, decode_control};
+use quorate_report::findings::{
+    CONNECT_GRACE, Finding, FindingKind, Observation, Placement, Severity, findings, healing_input,
+};
+use quorate_report::member_report::MemberReport;
+use quorate_report::member_status::MemberStatus;
+
+use super::healer::Healer;
+use crate::cluster::context::ControlContext;
+use crate::status::findings::{FindingCount, PAUSE_MIN, decode_reply, pause};
+use crate::status::handles::NodeHandles;
+use crate::status::member_queries;
+
+/// The number of members that a node asks for their result in one round. If they all fail, the node has none: polling
+/// instead would make every member poll every other.
+const SOURCES_MAX: usize = 3;
+/// The time after which a finding that persists is logged again.
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
+
+/// Refreshes and logs the findings until the node stops.
+pub(crate) async fn run(handles: Arc<NodeHandles>, cx: ControlContext) {
+    let mut healer = Healer::new(cx, handles.auditor.clone());
+    let mut log = FindingLog::default();
+    healer.restart_wait(handles.local.clock.instant());
+    loop {
+        let wake_at = Instant::now() + handles.cluster.view().map_or(PAUSE_MIN, |view| pause(&view));
+        tokio::time::sleep_until(wake_at.into()).await;
+        let was_suspended = wake_at.elapsed() > CONNECT_GRACE;
+        if was_suspended || is_cut_off(&handles) {
+            healer.restart_wait(handles.local.clock.instant());
+        }
+        let counts = match handles.cluster.view() {
+            Some(view) if is_connecting(&handles, &view) => None,
+            Some(view) => fetch_or_poll(&handles, &view, &mut healer).await,
+            None => {
+                let own = [MemberStatus::of_reporter(handles.status(), handles.local.config.advertise.clone())];
+                Some(count(findings(&Observation::new(&own, &BTreeMap::new()))))
+            }
+        };
+        for FindingCount { first, count } in counts.iter().flat_map(|counts| log.select(counts, Instant::now())) {
+            let Finding { kind, severity, summary, effect, remedies, .. } = first;
+            let remedy = remedies.first().map(String::as_str);
+            tracing::warn!(kind = kind.as_str(), severity = severity.as_str(), count, %effect, remedy, "{summary}");
+        }
+        handles.findings.set(counts);
+    }
+}
+
+/// Returns whether the node has just started and still lacks links, so that it would take running members for down.
+fn is_connecting(handles: &NodeHandles, view: &View) -> bool {
+    let up = handles.peers.links().values().filter(|link| link.is_up()).count();
+    up + 1 < view.counted_members().count()
+        && handles.readiness.connecting_for(handles.local.clock.instant()) < CONNECT_GRACE
+}
+
+/// Returns whether this node is not a member yet, or does not reach half of the members.
+fn is_cut_off(handles: &NodeHandles) -> bool {
+    let Some((view, gossip)) = handles.cluster.view().zip(handles.peers.gossip()) else { return true };
+    let down = gossip.down_for();
+    2 * view.counted_members().filter(|node| down.iter().any(|(down, _)| down == node)).count()
+        >= view.counted_members().count()
+}
+
+async fn fetch_or_poll(handles: &Arc<NodeHandles>, view: &Arc<View>, healer: &mut Healer) -> Option<Vec<FindingCount>> {
+    let sources = sources(handles);
+    for node in &sources {
+        let reply = member_queries::send(handles, *node, MemberQuery::Findings).await;
+        match reply.and_then(|reply| decode_reply(&reply.body).map_err(|error| error.to_string())) {
+            Ok(counts) => {
+                healer.interrupt();
+                handles.findings.set_down(false);
+                return Some(counts);
+            }
+            Err(error) => tracing::debug!(member = %node, %error, "failed to fetch the findings"),
+        }
+    }
+    if sources.len() == SOURCES_MAX {
+        return None;
+    }
+    let (found, input) = poll(handles, view.clone()).await?;
+    if let Some(input) = input {
+        handles.findings.set_down(input.down_cause(handles.local.id).is_some());
+        healer.step(input).await;
+    }
+    Some(count(found))
+}
+
+/// Returns the first reachable members that precede this node.
+fn sources(handles: &NodeHandles) -> Vec<NodeId> {
+    let is_alive =
+        |node| handles.peers.gossip().and_then(|gossip| gossip.member_state(node)) == Some(MemberState::Alive);
+    let links = handles.peers.links();
+    let usable = links.range(..handles.local.id).filter(|(node, link)| link.is_up() && is_alive(**node));
+    usable.map(|(node, _)| *node).take(SOURCES_MAX).collect()
+}
+
+async fn poll(handles: &NodeHandles, view: Arc<View>) -> Option<(Vec<Finding>, Option<HealingInput>)> {
+    let replies = join_all(view.roster.members().iter().map(|member| poll_member(handles, member.id))).await;
+    let mut members = Vec::new();
+    let mut reports = BTreeMap::new();
+    for (member, reply) in view.roster.members().iter().zip(replies) {
+        let status = reply.map(|(status, moves)| {
+            reports.insert(member.id, MemberReport { moves: Some(moves), ..MemberReport::default() });
+            status
+        });
+        members.push(MemberStatus::of_member(member, status));
+    }
+    // The findings about healing can need a plan.
+    let derived = tokio::task::spawn_blocking(move || {
+        let cluster = Some((&view.roster, Placement::of_view(&view)));
+        let observation = Observation { cluster, observer: Some(view.me), ..Observation::new(&members, &reports) };
+        (findings(&observation), healing_input(&observation))
+    });
+    derived.await.ok()
+}
+
+async fn poll_member(handles: &NodeHandles, node: NodeId) -> Result<(NodeStatus, NodeMoves), String> {
+    let status = member_queries::send(handles, node, MemberQuery::Status).await?;
+    let moves = member_queries::send(handles, node, MemberQuery::Moves).await?;
+    let status = NodeStatus::decode(&status.body).map_err(|error| error.to_string())?;
+    Ok((status, decode_control(&moves.body, "moves").map_err(|error| error.to_string())?))
+}
+
+fn count(findings: Vec<Finding>) -> Vec<FindingCount> {
+    let mut counts = BTreeMap::new();
+    for first in findings {
+        counts.entry((first.kind, first.severity)).or_insert(FindingCount { first, count: 0 }).count += 1;
+    }
+    counts.into_values().collect()
+}
+
+/// The filter that passes each serious or expiring finding to the log when it is new, grows, or is a day old.
+///
+/// A finding must last two rounds, so that a brief interruption logs nothing.
+#[derive(Debug, Default)]
+struct FindingLog(BTreeMap<(FindingKind, Severity), Option<LogEntry>>);
+
+/// The time at which a finding was last logged, with its count.
+#[derive(Debug, Clone, Copy)]
+struct LogEntry {
+    at: Instant,
+    count: u32,
+}
+
+impl FindingLog {
+    fn select<'a>(&mut self, counts: &'a [FindingCount], now: Instant) -> Vec<&'a FindingCount> {
+        use FindingKind::{
+            CaExpiring, ClientCertificateExpiring, CredentialsExpiring, DynamoDbCertificateExpiring,
+            NodeCertificateExpiring, S3CertificateExpiring,
+        };
+        let previous = std::mem::take(&mut self.0);
+        let mut selected = Vec::new();
+        for found in counts {
+            let Finding { kind, severity, .. } = found.first;
+            if severity < Severity::Critical
+                && !matches!(
+                    kind,
+                    CaExpiring
+                        | NodeCertificateExpiring
+                        | S3CertificateExpiring
+                        | DynamoDbCertificateExpiring
+                        | ClientCertificateExpiring
+                        | CredentialsExpiring
+                )
+            {
+                continue;
+            }
+            let entry = match previous.get(&(kind, severity)) {
+                None => None,
+                Some(Some(entry)) if found.count <= entry.count && now < entry.at + LOG_REPEAT_INTERVAL => Some(*entry),
+                Some(_) => {
+                    selected.push(found);
+                    Some(LogEntry { at: now, count: found.count })
+                }
+            };
+            self.0.insert((kind, severity), entry);
+        }
+        selected
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::findings::encode_reply;
+
+    fn found(kind: FindingKind, severity: Severity, count: u32) -> FindingCount {
+        let first = Finding {
+            kind,
+            severity,
+            node: None,
+            summary: String::new(),
+            effect: String::new(),
+            remedies: vec![],
+            stop: None,
+        };
+        FindingCount { first, count }
+    }
+
+    #[test]
+    fn finding_of_an_unknown_kind_hides_no_other() {
+        let counts = [FindingKind::NodeDown, FindingKind::DataLoss].map(|kind| found(kind, Severity::Critical, 1));
+        let mut body = encode_reply(&counts).to_vec();
+        let at = body.windows(9).position(|name| name == b"node_down").unwrap();
+        body[at] = b'x';
+        let kinds: Vec<_> = decode_reply(&body).unwrap().iter().map(|count| count.first.kind).collect();
+        assert_eq!(kinds, [FindingKind::DataLoss]);
+    }
+
+    #[test]
+    fn finding_is_logged_in_its_second_round_when_it_grows_and_daily() {
+        let mut log = FindingLog::default();
+        let start = Instant::now();
+        let logged = [(0, 1), (0, 1), (1, 1), (1, 2), (24, 2), (25, 2)].map(|(hours, count)| {
+            let counts = [
+                found(FindingKind::NodeDown, Severity::Critical, count),
+                found(FindingKind::LinkDown, Severity::Warning, 1),
+            ];
+            log.select(&counts, start + Duration::from_hours(hours)).len()
+        });
+        assert_eq!(logged, [0, 1, 0, 1, 0, 1]);
+    }
+}
