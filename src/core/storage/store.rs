@@ -370,8 +370,8 @@ impl Store {
         self.pool.stop();
         self.flusher.thread.stop();
         self.syncer.stop();
-        // A tool that opens the directory without booting must not hide an earlier unclean shutdown.
-        if self.booted || self.found_clean {
+        // A tool, or a server that has not finished its boot, must not hide an earlier unclean shutdown.
+        if self.booted && self.boot_state.is_none() || self.found_clean {
             // This fsyncs the log, so all earlier commits are durable whenever the marker is.
             let marked = self.meta().apply(&[(meta::CLEAN, Some(Vec::new()))]);
             marked.map_err(|source| CloseError::Meta { path, source })?;

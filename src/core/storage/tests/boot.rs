@@ -148,6 +148,21 @@ fn open_without_boot_preserves_the_clean_shutdown_state() {
 }
 
 #[test]
+fn unfinished_boot_preserves_the_clean_shutdown_state() {
+    let (temp_dir, mut store) = temp_store();
+    boot_store(&mut store);
+    drop(store);
+    for is_clean in [false, true] {
+        let mut store = open(temp_dir.path(), Durability::Os);
+        store.start_boot(NodeId::new(1), ClusterId::new(2), DiskId::new(3)).unwrap();
+        store.close().unwrap();
+        let mut store = open(temp_dir.path(), Durability::Os);
+        assert_eq!(boot_store(&mut store).clean, is_clean);
+        store.close().unwrap();
+    }
+}
+
+#[test]
 fn foreign_directory_is_rejected_with_both_ids() {
     let (temp_dir, mut store) = temp_store();
     boot_store(&mut store);
