@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use quorate_pki::tls::TlsError;
 use quorate_pki::{CredentialsError, Role};
+use quorate_protocol::control::{RecordError, StaleRemedy};
 use quorate_protocol::formats::FormatMismatch;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::ring::{ClusterMetadata, RemovedBy};
@@ -147,27 +148,11 @@ impl NodeError {
     }
 }
 
-/// The recovery advice in the error for a data directory that is too old to rejoin the cluster.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StaleRemedy {
-    /// All other members are known to have complete data, so the outdated data directory can be replaced by an empty
-    /// one.
-    #[error(
-        "the other members have complete copies: if `quorate cluster can-stop` confirms that for this node, \
-         empty the directory and start the node, which rejoins through its `seeds`"
-    )]
-    Refill,
-    /// The outdated data directory must be kept, because the named members are not known to have complete data.
-    #[error(
-        "keep the directory, which may hold the last copy of some items (unreachable or unverified: {0}); start the \
-         node again when those members have recovered, or once with --accept-loss, which can undo deletes"
-    )]
-    UnverifiedMembers(String),
-    /// The outdated data directory must be kept, because with a replication factor of 1 it holds the only copy of its
-    /// items.
-    #[error(
-        "keep the directory, which holds the only copy of its items; start the node once with --accept-loss, which \
-         can undo deletes"
-    )]
-    OnlyCopy,
+impl From<RecordError> for NodeError {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Malformed(reason) => Self::InvalidMetadata(reason),
+            RecordError::Unsupported(mismatch) => mismatch.into(),
+        }
+    }
 }

@@ -16,7 +16,7 @@
 //! |---|---|
 //! | [`node`] | Startup, background tasks, reload and shutdown; `quorate server` and `quorate dev` |
 //! | `systemd` | `sd_notify` messages and the watchdog |
-//! | `control` | The driver of the control plane: membership, metadata, disk epochs, purging and healing |
+//! | `control` | The driver of `Control`, which decides on membership, verification, purging and healing |
 //! | `api` | The threads of the front ends |
 //! | `cluster` | The control port, the control links, gossip and discovery |
 //! | `shard` | The driver of a shard, with its thread, port and links |

@@ -1,43 +1,37 @@
 //! A fault that restarts nodes on other network addresses, and the counterpart of `server::cluster::seeds`.
 //!
 //! A connection attempt succeeds only if the requester's cluster metadata has the responder's current address. The
-//! nodes correct that metadata with the server's `AddressAnnouncer` and merge. Every node has one seed, a name that
+//! nodes correct that metadata by themselves, in `Control`. Every node has one seed, a name that
 //! always resolves to the first member. `Checker::Detector` reports a member that is not found again.
-//!
-//! # Limitations
-//!
-//! The second process of `Fault::CloneNode` announces no address.
 
 use std::sync::Arc;
 
-use quorate_protocol::ring::{AddressAnnouncer, ClusterMetadata};
-use quorate_protocol::types::{HostPort, Instant};
+use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::types::HostPort;
 
-use crate::bugs::SimBug;
 use crate::cluster::SimCluster;
+use crate::control::MetadataKind;
 use crate::event::{MS, SimEvent};
 use crate::network::LinkId;
 use crate::node::node_id;
-use crate::workload::layout_changes::receive_metadata;
 use crate::{links, process};
 
-/// The interval at which nodes check their own address and look for missing members.
+/// The interval at which nodes look for missing members.
 const TICK_NS: u64 = 200 * MS;
 
-/// The network address of a simulated node, and the state with which it announces that address.
+/// The network address of a simulated node.
 #[derive(Debug)]
 pub(crate) struct NodeAddress {
-    current: HostPort,
-    announcer: AddressAnnouncer,
+    pub(crate) current: HostPort,
     /// Earlier cluster metadata, which the node may return with, as after a restore of its disk.
-    backup: ClusterMetadata,
+    backup: Arc<ClusterMetadata>,
 }
 
 impl NodeAddress {
     /// Creates the state of a node that is at the address in `metadata`.
-    pub(crate) fn new(node_idx: u16, metadata: &ClusterMetadata) -> Self {
+    pub(crate) fn new(node_idx: u16, metadata: &Arc<ClusterMetadata>) -> Self {
         let current = listed_address(metadata, node_idx).clone();
-        Self { announcer: AddressAnnouncer::new(node_id(node_idx), current.clone()), current, backup: metadata.clone() }
+        Self { current, backup: metadata.clone() }
     }
 }
 
@@ -79,10 +73,12 @@ fn restart_at(sim: &mut SimCluster, node_idx: u16, current: HostPort, duration_n
     if rest(&address.backup) != rest(&node.metadata) {
         address.backup = node.metadata.clone();
     } else if sim.address_rng.chance(300_000) {
-        node.metadata = address.backup.clone();
-        node.view = Arc::new(node.view.with_metadata(&node.metadata));
+        let restore = |stored| {
+            if rest(&stored) == rest(&address.backup) { ClusterMetadata::clone(&address.backup) } else { stored }
+        };
+        node.disk.boot_record.edit_metadata(restore);
     }
-    (address.announcer, address.current) = (AddressAnnouncer::new(node.view.me, current.clone()), current);
+    address.current = current;
     sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
 }
 
@@ -97,7 +93,7 @@ pub(crate) fn dial_moved(sim: &mut SimCluster, node_idx: u16, before: &ClusterMe
     }
 }
 
-/// Lets every running node announce its address, and exchange metadata where a control link is missing.
+/// Lets every running node exchange metadata where a control link is missing.
 pub(crate) fn tick(sim: &mut SimCluster) {
     let members: Vec<u16> = (0..sim.options.nodes).filter(|at| !sim.nodes[usize::from(*at)].removed).collect();
     let is_up = |sim: &mut SimCluster, from, to| sim.network.link(LinkId::control(from, to)).alive;
@@ -105,10 +101,9 @@ pub(crate) fn tick(sim: &mut SimCluster) {
         if !is_active(sim, node_idx) {
             continue;
         }
-        let has_announced = announce(sim, node_idx);
         for &other in members.iter().filter(|other| **other != node_idx) {
             let is_due = match is_up(sim, node_idx, other) {
-                true => has_announced || !is_up(sim, other, node_idx),
+                true => !is_up(sim, other, node_idx),
                 false => other == members[0],
             };
             if is_due {
@@ -124,23 +119,15 @@ fn is_active(sim: &SimCluster, node_idx: u16) -> bool {
     node.running && node.paused_until <= sim.now
 }
 
-/// Polls a node's announcer, and returns whether it changed the node's metadata.
-fn announce(sim: &mut SimCluster, node_idx: u16) -> bool {
-    let (node, announcer) = (&sim.nodes[usize::from(node_idx)], &mut sim.addresses[usize::from(node_idx)].announcer);
-    if sim.options.bug == Some(SimBug::AnnounceAddressOnce) && announcer.announcements() > 0 {
-        return false;
-    }
-    let Some(next) = announcer.poll(Instant::from_nanos(sim.now), &node.metadata) else { return false };
-    receive_metadata(sim, node_idx, &Arc::new(next));
-    true
-}
-
 fn exchange_metadata(sim: &mut SimCluster, a: u16, b: u16) {
     if !is_active(sim, b) || !links::are_members(sim, LinkId::control(a, b)) {
         return;
     }
     for (from, node) in [(a, b), (b, a)] {
-        let metadata = Arc::new(sim.nodes[usize::from(from)].metadata.clone());
-        sim.events.push(sim.now + sim.address_rng.between(MS, TICK_NS), SimEvent::Metadata { from, node, metadata });
+        let metadata = sim.nodes[usize::from(from)].metadata.clone();
+        sim.events.push(
+            sim.now + sim.address_rng.between(MS, TICK_NS),
+            SimEvent::Metadata { from, node, kind: MetadataKind::Notice, metadata },
+        );
     }
 }

@@ -3,6 +3,7 @@
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_model::feed::FeedBug;
 use quorate_model::objects::VersionBug;
+use quorate_protocol::control::ControlBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
@@ -89,7 +90,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::HideBacklog), &[Checker::Congestion], 1, 10),
     (SimBug::IgnoreQueueTime, &[Checker::Termination], 2, 60),
     (SimBug::NeverProbeUnreachable, &[Checker::Detector], 9, 400),
-    (SimBug::AnnounceAddressOnce, &[Checker::Detector], 1, 100),
+    (SimBug::Control(ControlBug::AnnounceAddressOnce), &[Checker::Detector], 1, 100),
     (SimBug::WriteNewFormatEarly, &[Checker::Formats], 0, 60),
     (SimBug::EnableBeforeAllPrepared, &[Checker::Formats], 0, 60),
     (SimBug::SkipFormatGate, &[Checker::Formats], 0, 60),
@@ -193,7 +194,11 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Purge(PurgeBug::ReturnAfterWriteOff), &[Checker::Deletes], 2, 200),
     (SimBug::Purge(PurgeBug::AdmitByOneMember), &[Checker::Healing], 11, 200),
     (SimBug::Purge(PurgeBug::KeepOwnExcused), &[Checker::Healing], 134, 200),
+    (SimBug::Control(ControlBug::CompleteDespiteMajorityLoss), &[Checker::Healing], 0, 60),
     (SimBug::Shard(InjectedBug::DropPinnedPartition), &[Checker::Pins], 0, 60),
+    // I52 (removed seeds reach no member).
+    (SimBug::Control(ControlBug::OneSourceEndsQuarantine), &[Checker::Quarantine], 0, 60),
+    (SimBug::Control(ControlBug::QuarantinedMemberEndsQuarantine), &[Checker::Quarantine], 0, 60),
     // Liveness.
     (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
     (SimBug::Shard(InjectedBug::FailWithoutForwarding), &[Checker::Liveness], 4, 60),

@@ -10,6 +10,7 @@ use core::fmt;
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_model::feed::FeedBug;
 use quorate_model::objects::VersionBug;
+use quorate_protocol::control::ControlBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
@@ -23,6 +24,8 @@ pub enum SimBug {
     Shard(InjectedBug),
     /// A bug in `PurgeTracker`, which decides when tombstones may be purged.
     Purge(PurgeBug),
+    /// A bug in `Control`, which makes the decisions of a node as a whole.
+    Control(ControlBug),
     /// A bug in the join of two copies of an item.
     Join(JoinBug),
     /// A bug in the DynamoDB API.
@@ -127,8 +130,6 @@ pub enum SimBug {
     UpdateAnyRevision,
     /// A contender writes the queue of a lock even if it has changed since it was read.
     LockAnyRevision,
-    /// A process announces its address only once, even if the members know a higher generation that its disk lacks.
-    AnnounceAddressOnce,
     /// Violates I22 (new formats reach only prepared nodes): an upgraded node encodes the cluster metadata in its
     /// newest format, regardless of the level.
     WriteNewFormatEarly,
@@ -184,6 +185,7 @@ impl fmt::Display for SimBug {
         match self {
             Self::Shard(bug) => write!(f, "{bug:?}"),
             Self::Purge(bug) => write!(f, "{bug:?}"),
+            Self::Control(bug) => write!(f, "{bug:?}"),
             Self::Join(bug) => write!(f, "{bug:?}"),
             Self::DynamoDb(bug) => write!(f, "{bug:?}"),
             Self::Feed(bug) => write!(f, "{bug:?}"),

@@ -47,6 +47,7 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
     let boot_record = original.disk.boot_record.clone();
     drop(clone.disk.replace(image));
     clone.disk.boot_record = boot_record;
+    clone.has_joined = original.has_joined;
     clone.kernel_boot = kernel_boot;
     clone.degraded_at = Some(sim.now);
     clone.cloned = true;

@@ -14,6 +14,7 @@ use quorate_protocol::replica::replica_config_key;
 use quorate_protocol::ring::{
     ClusterMetadata, Layout, Member, MemberRegistry, ReplicaConfig, RingParameters, Roster, Scatter,
 };
+use quorate_protocol::settings::{ClusterSettings, Setting, SettingValues};
 use quorate_protocol::types::{ClusterId, Hlc, Instant, NodeId, QuorumSize, WallTime};
 use quorate_protocol::version::{ConflictPolicy, TokenKey, TokenKeys};
 use quorate_protocol::view::View;
@@ -29,6 +30,7 @@ use crate::checkers::registers::ProposalOracle;
 use crate::checkers::snapshots::RegisterWrites;
 use crate::checkers::versions::VersionHistories;
 use crate::checkers::violation::{Checker, Violation};
+use crate::crash_points::CrashPoint;
 use crate::event::SimEvent;
 use crate::event_queue::EventQueue;
 use crate::healing::Healing;
@@ -37,6 +39,7 @@ use crate::long_outages::LongOutage;
 use crate::network::{ControlMessage, Delivery, LinkId, SimNetwork};
 use crate::node::{GossipInput, SimNode, WALL_START_MS, node_id, shard_of};
 use crate::options::{Fault, SimOptions};
+use crate::removed_seed::RemovedSeed;
 use crate::report::SimStats;
 use crate::rng::SimRng;
 use crate::sites::client::CHUNK_BYTES;
@@ -81,6 +84,14 @@ pub(crate) struct SimCluster {
     pub(crate) nodes: Vec<SimNode>,
     /// The network address of each node. A clone has no entry.
     pub(crate) addresses: Vec<NodeAddress>,
+    /// The definition with which the cluster was created.
+    pub(crate) spec: ClusterSpec,
+    /// The merge of all metadata that an administrator has submitted or a member has stored.
+    pub(crate) newest_metadata: Arc<ClusterMetadata>,
+    pub(crate) crash_points: Vec<CrashPoint>,
+    pub(crate) removed_seed: Option<RemovedSeed>,
+    /// The time at which all faults were healed.
+    pub(crate) healed_at: u64,
     pub(crate) upgrade: Upgrade,
     pub(crate) healing: Healing,
     pub(crate) long_outage: Option<LongOutage>,
@@ -137,25 +148,13 @@ impl SimCluster {
         let seed = options.seed;
         let mut clock_rng = SimRng::new(seed, "clocks");
         let (spec, layout) = cluster_spec(&options);
+        let metadata = Arc::new(initial_metadata(&options, &spec, &layout));
         let nodes: Vec<SimNode> = (0..options.nodes)
             .zip(&options.shards)
             .map(|(node_idx, shards)| {
-                let id = NodeId::new(u128::from(node_idx) + 1);
-                let mut view = View::from_layout(id, &spec, layout.clone(), (options.r, options.w));
-                if options.bug == Some(SimBug::ColocateReplicas) {
-                    let bad_layout = view.layout.clone().with_two_copies_on_one_node();
-                    view = view.with_new_layout(bad_layout);
-                }
-                let registry = MemberRegistry::default().with_roster(layout.id(), &spec.roster);
-                view.table_defaults.is_strict = crate::strict_tables::are_enabled(&options);
-                view.value_bytes_max = if options.sites.is_scripted() { CHUNK_BYTES } else { VALUE_BYTES_LIMIT };
-                let level = if options.has_upgrade() { FormatLevel::OLDEST } else { FormatLevel::LATEST };
-                view.formats = ClusterFormats::at(level);
-                let metadata = ClusterMetadata::new(registry, view.layout.clone())
-                    .expect("the layout contains only members")
-                    .with_formats(view.formats);
+                let view = Arc::new(View::new(node_id(node_idx), &spec, &metadata));
                 let skew_ms = options.nemesis.clock_skew_ms_of(node_idx);
-                SimNode::new((Arc::new(view), metadata), *shards, &mut clock_rng, skew_ms)
+                SimNode::new((view, metadata.clone()), *shards, &mut clock_rng, skew_ms)
             })
             .collect();
         let is_in_order = |node: &SimNode| node.view.nodes().iter().copied().eq((0..options.nodes).map(node_id));
@@ -169,6 +168,11 @@ impl SimCluster {
             events: EventQueue::new(),
             addresses: (0..).zip(&nodes).map(|(at, node)| NodeAddress::new(at, &node.metadata)).collect(),
             nodes,
+            spec,
+            newest_metadata: metadata,
+            crash_points: Vec::new(),
+            removed_seed: None,
+            healed_at: 0,
             upgrade: Upgrade::new(seed),
             healing: Healing::default(),
             long_outage: None,
@@ -230,6 +234,13 @@ impl SimCluster {
     /// Records a violation. Only the first one is kept, and it ends the run.
     pub(crate) fn report_violation(&mut self, checker: Checker, message: String) {
         self.violation.get_or_insert(Violation::new(checker, message));
+    }
+
+    /// Merges `metadata` into `newest_metadata`.
+    pub(crate) fn record_metadata(&mut self, metadata: &ClusterMetadata) {
+        if *metadata != *self.newest_metadata {
+            self.newest_metadata = Arc::new(ClusterMetadata::clone(&self.newest_metadata).join(metadata.clone()));
+        }
     }
 
     /// Queues an input for every shard of a node.
@@ -407,6 +418,25 @@ impl SimCluster {
     pub(crate) fn has_cloned_owner(&self, item: usize) -> bool {
         self.oracle.items[item].owners.iter().any(|owner| self.nodes[usize::from(*owner)].cloned)
     }
+}
+
+fn initial_metadata(options: &SimOptions, spec: &ClusterSpec, layout: &Layout) -> ClusterMetadata {
+    let registry = MemberRegistry::default().with_roster(layout.id(), &spec.roster);
+    let is_colocated = options.bug == Some(SimBug::ColocateReplicas);
+    let layout = if is_colocated { layout.clone().with_two_copies_on_one_node() } else { layout.clone() };
+    let value_bytes_max = if options.sites.is_scripted() { CHUNK_BYTES } else { VALUE_BYTES_LIMIT };
+    let mut values = SettingValues::from([
+        (Setting::ValueBytesMax, value_bytes_max as u64),
+        (Setting::TableQuorum, crate::strict_tables::are_enabled(options).into()),
+    ]);
+    // Only the default quorums follow a change of the replication factor.
+    if !options.changes_replicas() {
+        values.extend([(Setting::ReadQuorum, options.r.into()), (Setting::WriteQuorum, options.w.into())]);
+    }
+    let settings = ClusterSettings::default().change(&values, WallTime::default()).expect("the settings are valid");
+    let level = if options.has_upgrade() { FormatLevel::OLDEST } else { FormatLevel::LATEST };
+    let metadata = ClusterMetadata::new(registry, layout).expect("the layout contains only members");
+    metadata.with_settings(settings).with_formats(ClusterFormats::at(level))
 }
 
 fn cluster_spec(options: &SimOptions) -> (ClusterSpec, Layout) {

@@ -108,6 +108,8 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
     // A node that was declared dead may still be running, but its copies are about to be lost.
     let will_lose_more = will_lose_more || sim.declared_dead.map(usize::from) == Some(at);
     !node.is_unverified()
+        // The operator empties the disk of a quarantined node if one of its sources leaves.
+        && node.snapshot().is_some_and(|snapshot| !snapshot.quarantine.is_active())
         && node.disk.bad_blocks.is_empty()
         && node.has_all_votes()
         && node.purge_epoch == sim.purge.epoch

@@ -14,7 +14,8 @@
 //! A pin is a copy of the committed data. It shares the faults of the live records, and ends with its process.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, leaf_of};
@@ -41,6 +42,9 @@ const SHORT_PAGE_BYTES: u64 = 2048;
 
 /// The probability that the storage fails to discard damage after it has agreed to, in parts per million.
 const FAILED_SWAP_CHANCE: u32 = 150_000;
+
+/// The time after which the health check reports a disk that hangs.
+const HANG_NOTICE_NS: u64 = 200_000_000;
 
 /// The number of recent batches that exist only in the write-ahead log.
 const UNDO_BATCHES_MAX: usize = 64;
@@ -112,6 +116,8 @@ pub(crate) struct SimDisk {
     pub(crate) key_hint_errors: u32,
     /// The factor by which lookups and fsyncs are slowed down.
     pub(crate) slowdown: u64,
+    /// The time during which no read or fsync completes.
+    pub(crate) hang: Range<u64>,
     /// The backup that `Fault::RestoreBackup` restores next, if one was taken.
     pub(crate) backup: Option<DiskImage>,
     /// The inactive copy of this disk, if the disk has been cloned. The next disk-cloning fault swaps it with the
@@ -251,7 +257,7 @@ impl SimDisk {
             value: self.row(mutation.partition, &mutation.key).cloned(),
             ..mutation.clone()
         });
-        self.undo_log.push_back((self.boot_record.purge_record.clone(), undo.collect()));
+        self.undo_log.push_back((self.boot_record.purge_record().cloned(), undo.collect()));
         if self.undo_log.len() > UNDO_BATCHES_MAX {
             self.undo_log.pop_front();
         }
@@ -365,16 +371,26 @@ impl SimDisk {
         }
     }
 
-    /// Drops all partitions and hints and resets the replica configurations, as a written-off node does at its start.
-    pub(crate) fn discard_items(&mut self, layout: &Layout, me: NodeId) {
-        for partition in layout.partitions() {
+    /// Drops all partitions and hints, as a written-off node does at its start.
+    pub(crate) fn drop_items(&mut self) {
+        let stored = self.committed.keys().chain(&self.created_partitions).copied();
+        for partition in stored.filter(|partition| *partition != FEED_PARTITION).collect::<BTreeSet<_>>() {
             self.drop_partition(partition);
             self.retain(partition, |key| key[0] != KeyKind::Hint as u8 && key[0] != KeyKind::KeyHint as u8);
-            self.put_replica_config(partition, &ReplicaConfig::unknown(layout, partition, me));
         }
     }
 
-    fn put_replica_config(&mut self, partition: PartitionId, config: &ReplicaConfig) {
+    /// Returns whether reads and fsyncs that begin at the time `now` have to wait.
+    pub(crate) fn hangs_at(&self, now: u64) -> bool {
+        self.hang.contains(&now)
+    }
+
+    /// Returns the time for which the node's health check has reported that this disk hangs.
+    pub(crate) fn failed_for(&self, now: u64) -> Option<Duration> {
+        now.checked_sub(self.hang.start + HANG_NOTICE_NS).filter(|_| self.hangs_at(now)).map(Duration::from_nanos)
+    }
+
+    pub(crate) fn put_replica_config(&mut self, partition: PartitionId, config: &ReplicaConfig) {
         let record: Bytes = config.to_record().into();
         for image in [&mut self.committed, &mut self.durable] {
             image.entry(partition).or_default().insert(replica_config_key(partition), record.clone());
@@ -706,7 +722,10 @@ impl SimDisk {
 
     /// Drops the recent batches of the current purge state, and leaves no evidence of that.
     pub(crate) fn roll_back_silently(&mut self) {
-        let older = self.undo_log.iter().rposition(|(purge_record, _)| *purge_record != self.boot_record.purge_record);
+        let older = self
+            .undo_log
+            .iter()
+            .rposition(|(purge_record, _)| purge_record.as_ref() != self.boot_record.purge_record());
         self.revert_batches(older.map_or(0, |at| at + 1));
     }
 
@@ -714,7 +733,7 @@ impl SimDisk {
     fn revert_batches(&mut self, intact: usize) {
         for (purge_record, undo) in self.undo_log.drain(intact..).rev() {
             apply(&mut self.committed, &undo);
-            self.boot_record.purge_record = purge_record;
+            self.boot_record.set_purge_record(purge_record);
         }
         self.pending.clear();
         self.durable = self.committed.clone();

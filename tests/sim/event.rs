@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::ring::ClusterMetadata;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::control::{ControlInput, MetadataKind};
 use crate::disk::PendingRead;
 use crate::input::SimShardId;
 use crate::lost_proposal::LossStep;
@@ -39,11 +40,17 @@ pub(crate) enum SimEvent {
     Control(ControlMessage),
     /// A node's failure detector processes its inbox and timers.
     Gossip { node: u16, incarnation: u32 },
+    /// A node's control thread runs its timers.
+    ControlTick { node: u16, incarnation: u32 },
+    /// A delayed input arrives at a node's control thread.
+    ControlInput { node: u16, incarnation: u32, input: Box<ControlInput> },
+    /// A member closes the connection of a node that has left.
+    EndDeparture { route: LinkId },
     /// All nodes poll their shards for progress in the current purge epoch.
     PurgeTick,
-    /// All nodes check their own addresses and look for members that have moved.
+    /// All nodes look for members that have moved.
     AddressTick,
-    /// The deciders of healing poll the members.
+    /// All nodes run a round of polling.
     HealingTick,
     /// The administrator takes the next step of an upgrade.
     UpgradeTick,
@@ -76,7 +83,7 @@ pub(crate) enum SimEvent {
     /// A process starts.
     Start { node: u16 },
     /// A member receives another member's cluster metadata.
-    Metadata { from: u16, node: u16, metadata: Arc<ClusterMetadata> },
+    Metadata { from: u16, node: u16, kind: MetadataKind, metadata: Arc<ClusterMetadata> },
     /// The run advances to the next phase if the current one is complete.
     NextPhase,
 }
@@ -101,6 +108,8 @@ pub(crate) enum FaultRevert {
     WrongVerdicts([u16; 2]),
     /// Lets a restarted node sample the other clocks.
     DelayClockSamples,
+    /// Corrects the seeds of the nodes that have a removed one.
+    RemovedSeed,
     /// Continues `Fault::LoseProposal` with this step.
     LoseProposal(LossStep),
     /// Stops the second process that runs on a copy of a node's disk. With `keep_clone`, the node continues on that
@@ -146,6 +155,9 @@ impl SimEvent {
             Self::HealingTick => (40, 0, 0, &[]),
             Self::UpgradeTick => (25, 0, 0, &[]),
             Self::PurgeTick => (20, 0, 0, &[]),
+            Self::ControlTick { node, .. } => (41, u64::from(*node), 0, &[]),
+            Self::ControlInput { node, .. } => (42, u64::from(*node), 0, &[]),
+            Self::EndDeparture { route } => (43, u64::from(route.requester), u64::from(route.responder), &[]),
             Self::NextPhase => (16, 0, 0, &[]),
             Self::Control(control_msg) => {
                 (17, u64::from(control_msg.from), u64::from(control_msg.to), &control_msg.bytes)

@@ -20,25 +20,22 @@
 //! time and false positives.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::membership::{DATAGRAM_BYTES_MAX, GossipOutput, MemberIds, MemberState, Membership, SyncTopic};
-use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{BootGeneration, Instant, NodeId};
-use quorate_protocol::wire::{Frame, Header, Kind, decode_control};
+use quorate_protocol::wire::{Frame, Header, Kind};
 
 use crate::bugs::SimBug;
 use crate::checkers::violation::Checker;
 use crate::cluster::SimCluster;
-use crate::epoch::EpochInput;
+use crate::control::{self, ControlInput};
 use crate::event::{FaultRevert, SimEvent};
 use crate::event_queue::TurnTimer;
 use crate::input::ShardInput;
 use crate::network::{ControlMessage, LinkId, parse_frame};
 use crate::node::{GossipInput, GossipState, node_id};
 use crate::report::SimStats;
-use crate::{epoch, purge};
 
 /// The time limit for failure detectors to converge with the server's settings. It is the sum of the longest interval
 /// between pings to an unreachable member (30 s), the suspicion timeout for ten members (24 s), and the delay before
@@ -57,43 +54,22 @@ const IDLE_DATAGRAMS_MAX: u64 = 6;
 /// Each process start adds one second's worth, because the node announces itself to all members.
 const DATAGRAMS_MAX: u64 = 20;
 
-/// The maximum time to fetch the cluster metadata from another member, in milliseconds.
-const FETCH_MS_MAX: u64 = 100;
-
-/// Applies a node's new cluster metadata to its failure detector, disk rollback detector and purge tracker.
-pub(crate) fn update_metadata(sim: &mut SimCluster, node_idx: u16) {
-    let now = Instant::from_nanos(sim.now);
+/// Applies a node's new cluster metadata to its failure detector.
+pub(crate) fn set_members(sim: &mut SimCluster, node_idx: u16) {
     let node = &mut sim.nodes[usize::from(node_idx)];
-    let (roster, layout) = node.metadata.digests();
-    let members = member_ids(&node.metadata);
     if let Some(gossip) = &mut node.gossip {
-        if gossip.membership.members().map(|(member, _)| member).ne(members.ids().iter().copied()) {
-            gossip.membership.set_roster(now, members);
-        }
-        gossip.membership.set_digests(roster, layout);
+        gossip.membership.set_metadata(Instant::from_nanos(sim.now), &node.metadata);
     }
-    if let Some(epoch_tracker) = &mut node.epoch_tracker {
-        let ids = node.metadata.registry().members().map(|member| member.id);
-        epoch_tracker.set_peers(now, ids.filter(|id| *id != node.view.me));
-    }
-    let peers = purge::peers_of(node);
-    if let Some(purge_tracker) = &mut node.purge_tracker {
-        purge_tracker.set_peers(now, peers);
-    }
-    epoch::drain_outputs(sim, node_idx);
-    purge::drain_outputs(sim, node_idx);
 }
 
 /// Creates the failure detector of a process that is starting.
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, generation: BootGeneration) {
     let seed = sim.gossip_rng.seed();
     let node = &mut sim.nodes[usize::from(node_idx)];
-    let roster = member_ids(&node.metadata);
     let config = sim.options.gossip.config();
     let now = Instant::from_nanos(sim.now);
-    let mut membership = Membership::new(config, node.view.me, generation, roster, seed, now);
-    let (roster_digest, layout_digest) = node.metadata.digests();
-    membership.set_digests(roster_digest, layout_digest);
+    let mut membership = Membership::new(config, node.view.me, generation, MemberIds::of(&node.metadata), seed, now);
+    membership.set_metadata(now, &node.metadata);
     node.gossip = Some(GossipState {
         membership,
         down_since: BTreeMap::new(),
@@ -124,11 +100,10 @@ pub(crate) fn receive(sim: &mut SimCluster, control_msg: ControlMessage) {
 
 /// Runs one event-loop turn of a node's failure detector: handles its inbox and timers, then executes its outputs.
 pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
-    let (clone_idx, cloned_node) = (sim.clone_index(), sim.cloned_node);
     let node = &mut sim.nodes[usize::from(node_idx)];
     let until = node.paused_until;
     let now = Instant::from_nanos(sim.now);
-    let (Some(gossip), Some(purge_tracker)) = (&mut node.gossip, &mut node.purge_tracker) else { return };
+    let Some(gossip) = &mut node.gossip else { return };
     if !gossip.timer.fire(sim.now) {
         return;
     }
@@ -139,15 +114,13 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
     if sim.gossip_rng.chance(500_000) {
         gossip.membership.handle_tick(now);
     }
-    let (mut table_requests, mut epoch_inputs) = (Vec::new(), Vec::new());
+    let mut table_requests = Vec::new();
+    let mut control_inputs = Vec::new();
     for input in std::mem::take(&mut gossip.inbox) {
         match input {
             GossipInput::Link { peer, up } => {
                 gossip.membership.handle_link(now, NodeId::new(u128::from(peer) + 1), up);
-                epoch_inputs.push(EpochInput::Link { peer, up });
-                if up {
-                    purge_tracker.handle_link_up(node_id(peer));
-                }
+                control_inputs.push(ControlInput::Link { peer, up });
             }
             GossipInput::Datagram { from, bytes } => gossip.membership.handle_datagram(now, from, &bytes),
             GossipInput::Frame { control_msg } => {
@@ -158,16 +131,7 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
                         let from = NodeId::new(u128::from(control_msg.from) + 1);
                         gossip.membership.handle_table(now, from, &frame.body);
                     }
-                    Some(Kind::PurgeGossip) if node.purge_gossip_lost_until <= sim.now => {
-                        let from = cloned_node.filter(|_| control_msg.from == clone_idx).unwrap_or(control_msg.from);
-                        let message =
-                            decode_control(&frame.body, "purge gossip").expect("purge gossip from a node is valid");
-                        purge_tracker.handle_gossip(now, node_id(from), message);
-                    }
-                    Some(Kind::EpochCheck | Kind::EpochCheckReply) => {
-                        epoch_inputs.push(EpochInput::Frame(control_msg, frame));
-                    }
-                    _ => {}
+                    _ => control_inputs.push(ControlInput::Frame(control_msg)),
                 }
             }
         }
@@ -195,8 +159,9 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
     for output in outputs {
         handle_output(sim, node_idx, output);
     }
-    epoch::take_turn(sim, node_idx, epoch_inputs);
-    purge::drain_outputs(sim, node_idx);
+    for input in control_inputs {
+        control::submit(sim, node_idx, input);
+    }
 }
 
 fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
@@ -234,9 +199,7 @@ fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
                 || sim.options.has_upgrade()
                 || sim.options.has_address_changes() =>
         {
-            let metadata = Arc::new(sim.nodes[usize::from(sim.index_of(from))].metadata.clone());
-            let after = sim.gossip_rng.between(1, FETCH_MS_MAX) * 1_000_000;
-            sim.events.push(sim.now + after, SimEvent::Metadata { from: sim.index_of(from), node: node_idx, metadata });
+            control::send_metadata(sim, node_idx, from, sim.nodes[usize::from(node_idx)].metadata.clone());
         }
         GossipOutput::Fetch { from, topic: SyncTopic::Roster | SyncTopic::Layout } => {
             let message =
@@ -345,9 +308,4 @@ pub(crate) fn check_total_rate(sim: &mut SimCluster) {
 
 fn rate_factor(sim: &SimCluster) -> u64 {
     u64::from(sim.options.nodes) * u64::from(sim.options.gossip.speed)
-}
-
-/// Returns the members that a failure detector monitors.
-fn member_ids(metadata: &ClusterMetadata) -> MemberIds {
-    MemberIds::new(metadata.roster().members().iter().map(|member| member.id))
 }

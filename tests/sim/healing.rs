@@ -1,27 +1,24 @@
 //! Healing and changes of the replication factor, with checker 38.
 //!
-//! In a run with [`Fault::Outage`], every node that reaches no lower one polls the others and runs the server's
-//! decision. Some decisions are committed seconds late. Once the faults have ended, every out node must return. After
+//! In a run with [`Fault::Outage`], the nodes run rounds of polling, and `Control` decides on their results.
+//! Some decisions are committed seconds late. Once the faults have ended, every out node must return. After
 //! the final check, one node dies for good: every partition must then get N live copies, or a guard must say why not.
 
-use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_protocol::ring::{
-    ClusterMetadata, DiskUsage, HealingInput, HealingReport, Layout, LayoutId, MemberRegistry, PollHistory,
-    ReplicaRole, replan,
-};
-use quorate_protocol::types::{Durability, Instant};
-use quorate_shard::{DiskLevel, InjectedBug, Shard};
+use quorate_protocol::ring::{ClusterMetadata, DownCause, Layout, LayoutId, MemberRegistry, replan};
+use quorate_protocol::types::Durability;
+use quorate_shard::InjectedBug;
 
 use crate::bugs::SimBug;
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
+use crate::control::polls;
 use crate::event::{MS, SimEvent};
 use crate::network::{LinkId, LinkKind};
-use crate::node::{node_id, owners_of, shard_of};
+use crate::node::{owners_of, shard_of};
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::rng::SimRng;
 use crate::scenarios::with_faults;
@@ -30,8 +27,6 @@ use crate::{links, nemesis, process};
 
 /// The pause between two polls.
 const POLL_NS: u64 = 250 * MS;
-/// The setting `heal_after`, which is so short that many faults exceed it.
-const HEAL_AFTER: Duration = Duration::from_millis(500);
 /// The time for which healing waits for a node without shard links, however short `heal_after` is.
 const LINK_WAIT_NS: u64 = 15_000 * MS;
 
@@ -44,12 +39,9 @@ pub(crate) const BUGS: [SimBug; 5] = [
     SimBug::NumberLayoutsAlike,
 ];
 
-/// The state of the deciders and of their checker.
+/// The state of the outages and of the checker.
 #[derive(Debug, Default)]
 pub(crate) struct Healing {
-    history: BTreeMap<u16, PollHistory>,
-    /// The decision that each decider has yet to commit, with the time at which it does.
-    decisions: BTreeMap<u16, (u64, Layout)>,
     /// The number of administrators' changes that each layout includes.
     changes: BTreeMap<LayoutId, u32>,
     /// The time until which the latest outage lasts.
@@ -120,6 +112,7 @@ pub(crate) fn start_outage(sim: &mut SimCluster, admins: &mut AdminWorkload, nod
         if (duration_ns / MS).is_multiple_of(5) && sim.options.bug.is_none() {
             return block_shard_ports(sim, node_idx, LINK_WAIT_NS + duration_ns);
         }
+        let kind = if duration_ns / MS % 5 == 1 && sim.options.bug.is_none() { Fault::HangDisk } else { kind };
         sim.healing.outage_until = sim.now + duration_ns;
         nemesis::inject_fault(sim, admins, kind, node_idx, duration_ns);
     }
@@ -160,122 +153,78 @@ fn changes_in(sim: &SimCluster, layout: &Layout) -> u32 {
     sim.healing.changes.get(&layout.id()).copied().unwrap_or_default()
 }
 
-/// Lets every decider poll and commit, and schedules the next round.
-pub(crate) fn tick(sim: &mut SimCluster, admins: &mut AdminWorkload) {
+/// Lets every node run a round of polling, and schedules the next one.
+pub(crate) fn tick(sim: &mut SimCluster) {
     sim.events.push(sim.now + POLL_NS, SimEvent::HealingTick);
     if sim.phase != RunPhase::Load {
-        sim.healing.decisions.clear();
         update_owners(sim);
     }
     // A restart of all nodes must not move partitions during the final check.
-    if !matches!(sim.phase, RunPhase::Load | RunPhase::Heal | RunPhase::Death) {
-        return;
-    }
-    for decider in 0..sim.options.nodes {
-        if (0..=decider).find(|other| answers(sim, decider, *other)) != Some(decider) {
-            sim.healing.history.entry(decider).or_default().interrupt();
-        } else if !sim.healing.decisions.contains_key(&decider) {
-            decide(sim, decider);
-        }
-    }
-    let now = sim.now;
-    for (decider, (_, layout)) in sim.healing.decisions.extract_if(.., |_, (at, _)| *at <= now).collect::<Vec<_>>() {
-        sim.stats.layouts += 1;
-        sim.stats.automatic_layouts += 1;
-        sim.log(|| format!("n{} commits layout {}: {:?}", decider + 1, layout.id(), layout.healing()));
-        let metadata = sim.nodes[usize::from(decider)].metadata.next(MemberRegistry::default(), layout);
-        admins.broadcast_metadata(sim, decider, &Arc::new(metadata.expect("the layout contains only members")));
+    if matches!(sim.phase, RunPhase::Load | RunPhase::Heal | RunPhase::Death) {
+        (0..sim.options.nodes).for_each(|node_idx| polls::run_round(sim, node_idx));
     }
 }
 
-fn decide(sim: &mut SimCluster, decider: u16) {
-    let input = poll(sim, decider);
-    let history = sim.healing.history.entry(decider).or_default();
-    let Ok(Some(layout)) = input.decide(history, Instant::from_nanos(sim.now)) else { return };
-    if layout.replica_set_size() < input.layout.replica_set_size() {
+/// Checks the layout on which a node has decided, if any. Returns the time that the planning takes.
+pub(crate) fn record_decision(sim: &mut SimCluster, node_idx: u16, layout: Option<&Layout>) -> u64 {
+    let Some(layout) = layout else { return 0 };
+    let view = sim.nodes[usize::from(node_idx)].view.clone();
+    if layout.replica_set_size() < view.layout.replica_set_size() {
         sim.report_violation(Checker::Healing, format!("automatic layout {} shrinks the replica sets", layout.id()));
     }
-    sim.healing.changes.insert(layout.id(), changes_in(sim, &input.layout));
+    sim.healing.changes.insert(layout.id(), changes_in(sim, &view.layout));
     let is_late = sim.phase == RunPhase::Load && sim.nemesis_rng.chance(200_000);
-    let delay = if is_late { sim.nemesis_rng.between(0, 10_000) * MS } else { 0 };
-    sim.healing.decisions.insert(decider, (sim.now + delay, layout));
+    if is_late { sim.nemesis_rng.between(0, 10_000) * MS } else { 0 }
 }
 
-fn answers(sim: &SimCluster, decider: u16, other: u16) -> bool {
-    let node = &sim.nodes[usize::from(other)];
-    let is_member = |at: u16, of: u16| sim.nodes[usize::from(of)].view.registry.is_member(node_id(at));
-    let is_linked =
-        [(decider, other), (other, decider)].iter().all(|&(a, b)| sim.network.is_connected(a, b) && is_member(a, b));
-    node.running && node.paused_until <= sim.now && is_linked
+/// Counts the layout that a node has just committed.
+pub(crate) fn record_commit(sim: &mut SimCluster, node_idx: u16) {
+    let out = &sim.nodes[usize::from(node_idx)].view.layout.healing().out;
+    sim.stats.layouts_without_failed_disk += u64::from(out.values().any(|out| out.cause == DownCause::Disk));
+    sim.stats.layouts += 1;
+    sim.stats.automatic_layouts += 1;
 }
 
-pub(crate) fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
-    let report = |at: u16| {
-        let node = &sim.nodes[usize::from(at)];
-        let shards = || node.shards.iter().flat_map(|state| &state.shard);
-        let down_since = node.gossip.iter().flat_map(|gossip| &gossip.down_since);
-        let unlinked = (0..sim.options.nodes).filter(|peer| *peer != at && is_blocked(sim, LinkId::data(at, *peer)));
-        let moving_sets = shards().flat_map(|shard| shard.replica_health().moving_sets);
-        let is_full = node.disk.full || shards().any(|shard| shard.disk_level() != DiskLevel::Normal);
-        HealingReport {
-            layout: node.view.layout.id(),
-            down_for: down_since.map(|(peer, since)| (*peer, Duration::from_nanos(sim.now - since))).collect(),
-            failed_shard_links: unlinked.map(node_id).collect(),
-            disk_failed_for: None,
-            serving_for: node.is_admitted().then_some(Duration::MAX),
-            is_moving: shards().flat_map(Shard::moves).any(|status| status.role != ReplicaRole::NotOwner),
-            current_sets: moving_sets.map(|(partition, sets)| (partition, sets[0].clone())).collect(),
-            has_lost_data: shards().any(Shard::is_unverified),
-            copies: node
-                .view
-                .layout
-                .partitions()
-                .filter(|partition| node.disk.has_partition(*partition))
-                .map(|partition| (partition, 1))
-                .collect(),
-            disks: vec![DiskUsage { used: 0, free: if is_full { 0 } else { 1 << 30 }, reserve: 0, share_percent: 100 }],
-            purge: node.purge_tracker.as_ref().map_or_default(|tracker| tracker.status(Instant::from_nanos(sim.now))),
-        }
-    };
-    let answering = (0..sim.options.nodes).filter(|other| answers(sim, decider, *other));
-    let node = &sim.nodes[usize::from(decider)];
-    HealingInput {
-        layout: node.view.layout.clone(),
-        members: node.view.registry.members().cloned().collect(),
-        reports: answering.map(|other| (node_id(other), report(other))).collect(),
-        heal_after: Some(HEAL_AFTER),
-        write_quorum: node.view.write_quorum,
-        now: node.clocks(sim.now).wall_time,
-    }
-}
-
-/// Merges received metadata. Checks that healing overrides no administrator, and has at most a quarter out.
-pub(crate) fn merge(sim: &mut SimCluster, ours: &ClusterMetadata, theirs: &ClusterMetadata) -> ClusterMetadata {
-    let mut merged = ours.clone().join(theirs.clone());
-    if !sim.options.has_healing() {
-        return merged;
-    }
+/// Returns `theirs`, or with [`SimBug::MergeOutNodes`] a layout that has the out nodes of two rivals.
+pub(crate) fn inject_merge_bug(
+    sim: &SimCluster,
+    ours: &ClusterMetadata,
+    theirs: &Arc<ClusterMetadata>,
+) -> Arc<ClusterMetadata> {
     let layouts = [ours.layout(), theirs.layout()];
     let are_rivals = layouts[0].id() != layouts[1].id() && layouts[0].id().number() == layouts[1].id().number();
-    if sim.options.bug == Some(SimBug::MergeOutNodes) && are_rivals {
-        let mut union = layouts[0].healing().clone();
-        union.out.extend(&layouts[1].healing().out);
-        let nodes =
-            merged.layout().layout_nodes().iter().filter(|member| !union.out.contains_key(&member.node)).cloned();
-        let nodes: Vec<_> = nodes.collect();
-        let owners = replan(merged.layout(), &nodes);
-        let layout = merged.layout().next_automatic(nodes, owners, union).expect("a node remains");
-        merged = merged.next(MemberRegistry::default(), layout).expect("the layout contains only members");
+    if sim.options.bug != Some(SimBug::MergeOutNodes) || !are_rivals {
+        return theirs.clone();
+    }
+    let merged = ours.clone().join(ClusterMetadata::clone(theirs));
+    let mut union = layouts[0].healing().clone();
+    union.out.extend(&layouts[1].healing().out);
+    let nodes = merged.layout().layout_nodes().iter().filter(|member| !union.out.contains_key(&member.node)).cloned();
+    let nodes: Vec<_> = nodes.collect();
+    let owners = replan(merged.layout(), &nodes);
+    let layout = merged.layout().next_automatic(nodes, owners, union).expect("a node remains");
+    Arc::new(merged.next(MemberRegistry::default(), layout).expect("the layout contains only members"))
+}
+
+/// Checks that healing has at most a quarter of the nodes out.
+pub(crate) fn check_out_nodes(sim: &mut SimCluster, layout: &Layout) {
+    if crate::write_offs::has_too_many_out(sim, layout) {
+        sim.report_violation(Checker::Healing, format!("layout {} has over a quarter of the nodes out", layout.id()));
+    }
+}
+
+/// Checks that a merge of `inputs` readmits no removed member, and that healing overrides no administrator.
+pub(crate) fn check_merge(sim: &mut SimCluster, inputs: [&ClusterMetadata; 2], merged: &ClusterMetadata) {
+    for member in merged.registry().members() {
+        let is_removed = inputs.iter().any(|input| input.registry().removal(member.id).is_some());
+        assert!(!is_removed, "I11 (removal is permanent): a merge has readmitted {}", member.name);
     }
     let winner = merged.layout();
-    if crate::write_offs::has_too_many_out(sim, winner) {
-        sim.report_violation(Checker::Healing, format!("layout {} has over a quarter of the nodes out", winner.id()));
-    }
-    if let Some(lost) = layouts.iter().find(|layout| changes_in(sim, layout) > changes_in(sim, winner)) {
+    let is_lost = |layout: &&Layout| sim.options.has_healing() && changes_in(sim, layout) > changes_in(sim, winner);
+    if let Some(lost) = inputs.map(ClusterMetadata::layout).into_iter().find(is_lost) {
         let message = format!("layout {} has overridden an administrator's change in {}", winner.id(), lost.id());
         sim.report_violation(Checker::Healing, message);
     }
-    merged
 }
 
 fn update_owners(sim: &mut SimCluster) {
@@ -303,7 +252,7 @@ pub(crate) fn kill_owner(sim: &mut SimCluster) {
 pub(crate) fn is_settled(sim: &mut SimCluster) -> bool {
     let (victim, died_at) = sim.healing.death.expect("a node has died");
     let Some(decider) = (0..sim.options.nodes).find(|at| sim.nodes[usize::from(*at)].running) else { return true };
-    let input = poll(sim, decider);
+    let input = polls::observe(sim, decider);
     let has_copies = |partition| {
         owners_of(&input.layout, partition).into_iter().all(|owner| {
             let config =

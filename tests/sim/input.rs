@@ -1,15 +1,11 @@
 //! The inputs of a simulated shard, and the senders of its requests.
 
-use std::sync::Arc;
-
-use quorate_protocol::epoch::Verification;
+use quorate_protocol::control::{ReportRound, ShardUpdate};
 use quorate_protocol::latency::{LinkEvent, LinkStats};
-use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{
     FileOutcome, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, StoredFeedRow,
 };
 use quorate_protocol::types::{Instant, PartitionId};
-use quorate_protocol::view::View;
 use quorate_protocol::wire::Frame;
 
 /// Identifies a shard by its node index and its index within that node.
@@ -91,14 +87,10 @@ pub(crate) enum ShardInput {
         peer: u16,
         reachable: bool,
     },
-    Verification(Verification),
-    /// The operator accepts the majority losses that the shard has detected.
-    AcceptLoss,
-    /// The node has handed over all data, and its departure can no longer be canceled.
-    CloseFeed,
-    Purge(Option<PurgeState>),
+    /// An update from the control thread.
+    Update(ShardUpdate),
+    /// The control thread asks for a report.
+    Report(ReportRound),
     /// Storage for a partition has been created.
     Created(PartitionId),
-    /// The node's snapshot of the member list, partition assignment and cluster settings has changed.
-    View(Arc<View>),
 }

@@ -1,7 +1,7 @@
 //! A deterministic simulator that injects faults into a cluster and checks the invariants.
 //!
-//! The simulator uses one thread, virtual time and one event queue. Its nodes run the same `quorate_shard::Shard` and
-//! `quorate_protocol::membership` code as the server, drive it in the same way, and exchange real encoded frames and
+//! The simulator uses one thread, virtual time and one event queue. Its nodes run the same `Shard`, `Control` and
+//! `Membership` state machines as the server, drive them in the same way, and exchange real encoded frames and
 //! datagrams. The network, disks, processes and clocks are models whose failures are derived from the seed. A seed and
 //! a commit reproduce a run exactly on any machine, because random draws are integers and no ordering depends on a
 //! hash table.
@@ -42,8 +42,9 @@
 //! | `lost_votes`, `lost_proposal` | Faults that take votes from linearizable items |
 //! | `bad_blocks`, `remedies` | Unreadable records, and an operator who obeys the stop check |
 //! | `healing`, `long_outages`, `write_offs` | Out nodes, their return at every stage, and their write-off |
+//! | `crash_points`, `removed_seed`, `restore_loop` | Crashes between writes, forged rejoins, repeated restores |
 //! | `workload` | Simulated clients and administrators |
-//! | `process`, `gossip`, `epoch`, `purge`, `links` | Counterparts of the server's shard driver and control thread |
+//! | `process`, `control`, `gossip`, `links` | The drivers of the shards, `Control` and the detector; connections |
 //! | [`checkers`] | The oracle and the other invariant checkers |
 //! | `cluster` | Virtual time and all simulated state |
 //! | `node`, `network` | Models of a node and of the network |
@@ -64,12 +65,13 @@ pub mod checkers;
 mod chunk_files;
 mod cloned_node;
 mod cluster;
+mod control;
 mod counters;
+mod crash_points;
 mod degraded;
 mod delayed_attempts;
 pub mod detector;
 mod disk;
-mod epoch;
 mod event;
 mod event_queue;
 mod gossip;
@@ -86,10 +88,11 @@ mod one_impaired_node;
 mod options;
 mod pauses;
 mod process;
-mod purge;
 mod recheck_script;
 mod remedies;
+mod removed_seed;
 mod report;
+mod restore_loop;
 mod rng;
 mod run;
 pub mod scale;
@@ -107,6 +110,7 @@ pub use checkers::excuses::Excuse;
 pub use checkers::versions::VersionStats;
 pub use checkers::violation::{Checker, Violation};
 pub use chunk_files::FileOptions;
+pub use crash_points::WRITE_KINDS;
 pub use long_outages::OutageStage;
 pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::ring::LayoutId;
+use quorate_protocol::ring::{ClusterMetadata, LayoutId, RemovedBy};
 use quorate_protocol::types::limits::FRAME_BYTES_MAX;
 use quorate_protocol::types::{ActorId, Durability, Instant, PartitionId};
 use quorate_protocol::version::{Dot, Siblings, VersionVector};
@@ -29,6 +29,9 @@ use crate::{addresses, healing, recheck_script, trace, upgrades};
 /// The number of old replication requests that are redelivered each time the simulator injects a replay fault.
 const REPLAYED_FRAMES_MAX: usize = 20;
 
+/// The time for which a node that has left keeps its connections, to receive the confirmation of its removal.
+const DEPARTURE_GRACE_NS: u64 = 5_000 * MS;
+
 /// Sends a response to a client. It may be lost during the load phase.
 fn respond_to_client(sim: &mut SimCluster, operation: u64, attempt: u32, bytes: Bytes) {
     if sim.phase == RunPhase::Load && sim.workload.rng.chance(sim.options.load.response_loss) {
@@ -38,13 +41,34 @@ fn respond_to_client(sim: &mut SimCluster, operation: u64, attempt: u32, bytes: 
     sim.events.push(sim.now + latency, SimEvent::Response { operation, attempt, bytes });
 }
 
-/// Returns whether two nodes may connect, which requires that neither considers the other removed from the cluster.
+/// Returns whether two nodes may connect, which requires that neither has removed or quarantined the other.
 pub(crate) fn are_members(sim: &SimCluster, route: LinkId) -> bool {
     let knows = |node_idx: u16, of: u16| {
         let node = &sim.nodes[usize::from(node_idx)];
-        node.metadata.registry().removal(node_id(sim.identity(of))).is_none()
+        let peer = node_id(sim.identity(of));
+        node.metadata.registry().removal(peer).is_none()
+            && node.snapshot().is_none_or(|snapshot| snapshot.quarantine.check(Some(peer)).is_ok())
     };
     knows(route.requester, route.responder) && knows(route.responder, route.requester)
+}
+
+/// Closes a node's connections with the members that have been removed since it had the metadata `before`.
+pub(crate) fn disconnect_removed(sim: &mut SimCluster, node_idx: u16, before: &ClusterMetadata) {
+    let metadata = sim.nodes[usize::from(node_idx)].metadata.clone();
+    for other in
+        (0..sim.options.nodes).filter(|other| *other != node_idx && before.registry().is_member(node_id(*other)))
+    {
+        let Some(removal) = metadata.registry().removal(node_id(other)) else { continue };
+        for route in LinkId::both(node_idx, other) {
+            break_link(sim, route, MS);
+        }
+        for route in LinkId::both(other, node_idx) {
+            match removal.by {
+                RemovedBy::Itself => sim.events.push(sim.now + DEPARTURE_GRACE_NS, SimEvent::EndDeparture { route }),
+                RemovedBy::Admin(_) => break_link(sim, route, MS),
+            }
+        }
+    }
 }
 
 /// Sends a request to the peer's shard that serves `partition`. Returns `false` if the stream's queue is full.

@@ -2,6 +2,9 @@
 //!
 //! Some have a second node, which fails together with the first one or when that returns. In some, the purge trackers
 //! may excuse the nodes although healing has not marked them, because safety must not depend on the marks.
+//!
+//! With [`Fault::LoseMajorityAfterWriteOff`], a majority of a partition's owners loses its disks before a written-off
+//! node returns. That node may then have the last copy of some items, and must keep its data.
 
 use quorate_protocol::purge::{PurgeBug, WRITE_OFF_EPOCHS};
 use quorate_protocol::types::{Durability, Hlc};
@@ -9,11 +12,11 @@ use quorate_protocol::types::{Durability, Hlc};
 use crate::cluster::SimCluster;
 use crate::disk::DiskImage;
 use crate::event::{FaultRevert, MS, SimEvent};
-use crate::node::node_id;
+use crate::node::{node_id, owners_of};
 use crate::options::{Fault, SimOptions};
 use crate::rng::SimRng;
 use crate::scenarios::with_faults;
-use crate::{links, nemesis, process, write_offs};
+use crate::{links, lost_votes, nemesis, process, write_offs};
 
 /// The time after which an outage ends at any stage, because a guard or another fault may hold it up.
 const OUTAGE_NS_MAX: u64 = 20_000 * MS;
@@ -75,6 +78,8 @@ pub(crate) struct LongOutage {
     cuts: Vec<(u16, u16)>,
     /// The cut of the last epoch that did not excuse the first node.
     last_cut: Hlc,
+    /// Whether a majority loses its disks once the first node is written off.
+    loses_majority: bool,
 }
 
 /// Turns the outages of some runs into long ones, and lets their purge epochs pass quickly.
@@ -142,8 +147,55 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, other: u16) {
     }
     sim.log(|| format!("{kind:?} of {nodes:?} (0-based) until {last_stage:?}; wrong marks: {has_wrong_marks}"));
     let last_cut = sim.purge.cut;
-    sim.long_outage = Some(LongOutage { kind, nodes, last_stage, deadline, has_wrong_marks, cuts, last_cut });
+    sim.long_outage =
+        Some(LongOutage { kind, nodes, last_stage, deadline, has_wrong_marks, cuts, last_cut, loses_majority: false });
     poll(sim);
+}
+
+/// Replaces the cluster, the load and the faults of a run with those of a majority loss after a write-off.
+pub(crate) fn expose_majority_loss(options: &mut SimOptions) {
+    expose(options, PurgeBug::DiscardBeforeWriteOff);
+    options.nemesis.kinds = vec![Fault::LoseMajorityAfterWriteOff];
+    // Ordinary tables lose writes together with a majority.
+    crate::workload::registers::options::add_clients(options);
+    options.load.registers.duration_ms_max = 5_000;
+    options.remove_ordinary_clients();
+}
+
+/// Injects [`Fault::LoseMajorityAfterWriteOff`], at most once per run, and only without clients of ordinary tables.
+pub(crate) fn start_with_majority_loss(sim: &mut SimCluster, node_idx: u16) {
+    if sim.long_outage.is_some() || sim.stats.majority_losses > 0 || !lost_votes::has_only_registers(&sim.options) {
+        return;
+    }
+    process::stop(sim, node_idx, "killed until it is written off");
+    sim.long_outage = Some(LongOutage {
+        kind: OutageKind::Crash,
+        nodes: vec![node_idx],
+        last_stage: OutageStage::WrittenOff,
+        deadline: sim.now + OUTAGE_NS_MAX,
+        has_wrong_marks: false,
+        cuts: Vec::new(),
+        last_cut: sim.purge.cut,
+        loses_majority: true,
+    });
+}
+
+/// Empties the disks of a majority once the node of `outage` is written off, and ends the outage once they report that.
+fn poll_majority_loss(sim: &mut SimCluster, outage: LongOutage) {
+    let is_reported = write_offs::members_with_majority_loss(sim, sim.now).len() > 1;
+    if is_reported || sim.now >= outage.deadline {
+        sim.stats.returns_during_majority_loss += u64::from(is_reported);
+        return end(sim, &outage);
+    }
+    if sim.stats.majority_losses == 0 && stage_of(sim, &outage) >= outage.last_stage {
+        sim.stats.majority_losses += 1;
+        let partitions: Vec<_> = sim.newest_metadata.layout().partitions().collect();
+        let owners = owners_of(sim.newest_metadata.layout(), sim.nemesis_rng.pick(&partitions));
+        for owner in &owners[..=owners.len() / 2] {
+            process::replace_disk(sim, *owner, DiskImage::default(), "a majority loses its disks");
+        }
+    }
+    sim.long_outage = Some(outage);
 }
 
 /// Returns the paths between `nodes` and all other nodes, in both directions.
@@ -185,6 +237,9 @@ fn stage_of(sim: &SimCluster, outage: &LongOutage) -> OutageStage {
 /// Continues the outage until the next purge tick, or ends it.
 pub(crate) fn poll(sim: &mut SimCluster) {
     let Some(mut outage) = sim.long_outage.take() else { return };
+    if outage.loses_majority {
+        return poll_majority_loss(sim, outage);
+    }
     let stage = stage_of(sim, &outage);
     if stage < OutageStage::Excused {
         outage.last_cut = sim.purge.cut;

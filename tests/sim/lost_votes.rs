@@ -12,9 +12,9 @@ use quorate_shard::VoteState;
 
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
+use crate::control::{self, ControlInput};
 use crate::disk::DiskImage;
 use crate::event::{FaultRevert, MS, SimEvent};
-use crate::input::ShardInput;
 use crate::node::SimNode;
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::rng::SimRng;
@@ -27,16 +27,20 @@ const ORDINARY_SHARE: u32 = 30_000;
 /// The longest isolation before a short rollback. The failure detectors must agree again soon after the restart.
 const ISOLATION_NS_MAX: u64 = 300 * MS;
 
-/// Returns whether the checkers of a run can tell a correct outcome of `fault` from a wrong one.
-pub(crate) fn is_suitable(options: &SimOptions, fault: Fault) -> bool {
+/// Returns whether all clients of a run use the linearizable table.
+pub(crate) fn has_only_registers(options: &SimOptions) -> bool {
     let load = &options.load;
-    let has_only_registers = load.operations == 0
+    load.operations == 0
         && load.object_clients == 0
         && load.versions.clients == 0
         && load.models.models.is_empty()
-        && load.dynamodb.duration_ms == 0;
+        && load.dynamodb.duration_ms == 0
+}
+
+/// Returns whether the checkers of a run can tell a correct outcome of `fault` from a wrong one.
+pub(crate) fn is_suitable(options: &SimOptions, fault: Fault) -> bool {
     let has_clones = options.nemesis.kinds.contains(&Fault::CloneNode);
-    let has_copies = has_only_registers || fault == Fault::ShortRollback && options.has_majorities();
+    let has_copies = has_only_registers(options) || fault == Fault::ShortRollback && options.has_majorities();
     has_copies && options.n >= 3 && !options.has_rebalancing() && !options.has_upgrade() && !has_clones
 }
 
@@ -159,6 +163,6 @@ pub(crate) fn accept_majority_losses(sim: &mut SimCluster) {
         sim.log(|| format!("the operator accepts the majority loss on n{}", node_idx + 1));
         // A node that learns late of an old rollback can cause a report too. No write is lost then.
         sim.stats.accepted_losses += sim.stats.majority_losses;
-        sim.push_input_all(node_idx, || ShardInput::AcceptLoss);
+        control::submit(sim, node_idx, ControlInput::AcceptLoss);
     }
 }

@@ -19,8 +19,8 @@ use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
 use crate::{
-    addresses, bad_blocks, cloned_node, degraded, gossip, healing, links, long_outages, lost_proposal, lost_votes,
-    pauses, process, purge, recheck_script, sites, upgrades,
+    addresses, bad_blocks, cloned_node, crash_points, degraded, gossip, healing, links, long_outages, lost_proposal,
+    lost_votes, pauses, process, recheck_script, removed_seed, restore_loop, sites, upgrades,
 };
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
@@ -66,6 +66,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
                 | Fault::Outage
                 | Fault::LongOutage
                 | Fault::DelayClockSamples
+                | Fault::CrashAtWrite
         ))
     {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
@@ -150,7 +151,7 @@ pub(crate) fn inject_fault(
             swap_disk(sim, node_idx, duration_ns, |disk| disk.corrupt_wal(&mut rng));
         }
         Fault::LosePurgeGossip => sim.nodes[at].purge_gossip_lost_until = sim.now + duration_ns,
-        Fault::RestoreLoop => purge::start_restore_loop(sim, node_idx),
+        Fault::RestoreLoop => restore_loop::start(sim, node_idx),
         Fault::LoseRecord => degraded::lose_record(sim, node_idx),
         Fault::Replay => links::replay(sim, node_idx),
         Fault::ShrinkCluster => admins.shrink_layout(sim, node_idx),
@@ -205,6 +206,11 @@ pub(crate) fn inject_fault(
             sim.nodes[usize::from(node_idx)].pending_isolation_ns = Some(duration_ns);
         }
         Fault::LoseProposal => lost_proposal::start(sim, duration_ns),
+        Fault::CrashAtWrite => crash_points::add(sim),
+        Fault::HangDisk if sim.nodes[at].disk.hangs_at(sim.now) => {}
+        Fault::HangDisk => sim.nodes[at].disk.hang = sim.now..sim.now + duration_ns,
+        Fault::RemovedSeed => removed_seed::start(sim, admins),
+        Fault::LoseMajorityAfterWriteOff => long_outages::start_with_majority_loss(sim, node_idx),
         Fault::ClockJump => jump_clock(sim, node_idx),
     }
 }
@@ -314,6 +320,7 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
         FaultRevert::ShortRollback(victim) => lost_votes::roll_back(sim, victim),
         FaultRevert::WrongVerdicts(suspects) => gossip::end_wrong_verdicts(sim, suspects),
         FaultRevert::DelayClockSamples => sim.exchange_clocks(),
+        FaultRevert::RemovedSeed => removed_seed::end(sim),
         FaultRevert::LoseProposal(step) => lost_proposal::step(sim, step),
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
         FaultRevert::SlowDisk(node_idx) => set_disk_slowdown(&mut sim.nodes[usize::from(node_idx)], 1),
@@ -396,6 +403,9 @@ pub(crate) fn heal(sim: &mut SimCluster) {
     // The slowest clock sets the cut. Later timestamps may have to wait for longer than a run lasts.
     let clocks = sim.nodes.iter().map(|node| Hlc::at(node.clocks(sim.now).wall_time));
     sim.required_horizon = clocks.min().unwrap_or_default();
+    sim.healed_at = sim.now;
+    sim.crash_points.clear();
+    removed_seed::end(sim);
     long_outages::heal(sim);
     sim.network.disable_faults();
     sites::heal(sim);

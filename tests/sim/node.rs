@@ -4,20 +4,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::epoch::{EpochTracker, Verification};
+use quorate_protocol::control::ControlSnapshot;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::membership::Membership;
-use quorate_protocol::purge::{PurgeEpoch, PurgeTracker};
+use quorate_protocol::purge::{PurgeEpoch, PurgeStatus};
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::{Instant, NodeId, PartitionId, WallTime};
 use quorate_protocol::view::View;
 use quorate_shard::{Now, Shard};
 
+use crate::control::ControlProcess;
 use crate::disk::SimDisk;
 use crate::event_queue::TurnTimer;
 use crate::input::{Requester, ShardInput};
 use crate::network::ControlMessage;
-use crate::purge::RestoreLoop;
+use crate::restore_loop::RestoreLoop;
 use crate::rng::SimRng;
 
 /// A shard of a simulated node, with its inbox and the requests that await its reply.
@@ -60,6 +62,9 @@ pub(crate) enum GossipInput {
 pub(crate) struct SimNode {
     /// A counter that increases at every process start and stop. Events for an earlier value are discarded.
     pub(crate) incarnation: u32,
+    /// The control thread, while the node has a process.
+    pub(crate) process: Option<ControlProcess>,
+    /// Whether that process has started its shards.
     pub(crate) running: bool,
     pub(crate) shards: Vec<SimShard>,
     /// The failure detector, while a process is running.
@@ -80,14 +85,10 @@ pub(crate) struct SimNode {
     pub(crate) drift_ppm: i64,
     /// The time until which the node takes no sample of another node's clock.
     pub(crate) clock_samples_lost_until: u64,
-    /// The disk rollback detector, which decides whether the node counts toward read quorums. `None` while the node is
-    /// stopped.
-    pub(crate) epoch_tracker: Option<EpochTracker>,
     /// The number of power losses so far, which serves as the kernel's boot ID.
     pub(crate) kernel_boot: u32,
     /// The time of the node's latest possible loss of data, until that loss is repaired (see `degraded`).
     pub(crate) degraded_at: Option<u64>,
-    pub(crate) purge_tracker: Option<PurgeTracker>,
     /// The node's current purge epoch. After a start it is `PurgeEpoch::NONE`, and the node does not replicate, until
     /// the node has established that its disk is too recent to resurrect deleted data.
     pub(crate) purge_epoch: PurgeEpoch,
@@ -104,9 +105,14 @@ pub(crate) struct SimNode {
     pub(crate) is_feed_log_off: bool,
     /// The total number of shards that the node had before changes of its shard count. Their hints are kept.
     pub(crate) former_shards: usize,
+    /// Whether any disk of the node has belonged to the cluster.
+    pub(crate) has_joined: bool,
+    /// The administrators' changes that wait for the node to run.
+    pub(crate) pending_change: Option<Arc<ClusterMetadata>>,
+    /// The latest view of the node's shards, which stays when they stop. Only checkers and clients read it.
     pub(crate) view: Arc<View>,
-    /// The newest cluster metadata that the node has received.
-    pub(crate) metadata: ClusterMetadata,
+    /// The cluster metadata that the node's latest process has stored or found, which stays when the disk is replaced.
+    pub(crate) metadata: Arc<ClusterMetadata>,
     /// The highest format level of the release that is installed on the node.
     pub(crate) supported_level: FormatLevel,
 }
@@ -116,7 +122,7 @@ pub(crate) const WALL_START_MS: i64 = 1_700_000_000_000;
 
 impl SimNode {
     pub(crate) fn new(
-        (view, metadata): (Arc<View>, ClusterMetadata),
+        (view, metadata): (Arc<View>, Arc<ClusterMetadata>),
         shards: u16,
         rng: &mut SimRng,
         wall_ms_max: u64,
@@ -139,10 +145,11 @@ impl SimNode {
             wall_offset_ms: offset,
             drift_ppm: if wall_ms_max == 0 { 0 } else { drift_ppm },
             clock_samples_lost_until: 0,
-            epoch_tracker: None,
+            process: None,
+            has_joined: false,
+            pending_change: None,
             kernel_boot: 0,
             degraded_at: None,
-            purge_tracker: None,
             purge_gossip_lost_until: 0,
             restore_loop: None,
             purge_epoch: PurgeEpoch::NONE,
@@ -166,14 +173,24 @@ impl SimNode {
         self.degraded_at.is_some()
     }
 
+    /// Returns the latest snapshot of the control thread, if the shards are running.
+    pub(crate) fn snapshot(&self) -> Option<&ControlSnapshot> {
+        self.process.as_ref().filter(|_| self.running).map(|process| &*process.snapshot)
+    }
+
+    /// Returns the present state of the purge tracker, if the shards are running.
+    pub(crate) fn purge_status(&self, now: u64) -> Option<PurgeStatus> {
+        self.process.as_ref().filter(|_| self.running)?.control.purge_status(Instant::from_nanos(now))
+    }
+
     pub(crate) fn is_admitted(&self) -> bool {
-        self.purge_tracker.as_ref().is_some_and(PurgeTracker::is_admitted)
+        self.snapshot().is_some_and(ControlSnapshot::is_admitted)
     }
 
     /// Returns whether the node is excluded from read quorums, because it may have lost acknowledged writes or is
     /// stopped.
     pub(crate) fn is_unverified(&self) -> bool {
-        self.epoch_tracker.as_ref().is_none_or(|epoch_tracker| epoch_tracker.verification() != Verification::Verified)
+        self.snapshot().is_none_or(|snapshot| snapshot.verification != Verification::Verified)
     }
 
     /// Returns whether the node is in a partition's current replica set, according to its own replica configuration.

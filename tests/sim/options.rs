@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_model::objects::VersionBug;
+use quorate_protocol::control::ControlBug;
 use quorate_protocol::membership::MembershipConfig;
 use quorate_protocol::replica::RETRY_WINDOW_MS;
 use quorate_protocol::types::Durability;
@@ -438,11 +439,19 @@ pub enum Fault {
     StrandWrite,
     /// A chosen proposal is lost by its proposer and by one of its two voters. See `lost_proposal`.
     LoseProposal,
+    /// A process is killed just before or after a write of its control thread. See `crash_points`.
+    CrashAtWrite,
+    /// A disk completes no read, fsync or write of the control thread for a while, and its node reports that.
+    HangDisk,
+    /// Nodes without partitions lose their disks, and rejoin through a removed node. See `removed_seed`.
+    RemovedSeed,
+    /// A node is down until it is written off, and returns after a majority has lost its disks. See `long_outages`.
+    LoseMajorityAfterWriteOff,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 54] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -493,6 +502,10 @@ impl Fault {
         Self::DelayClockSamples,
         Self::StrandWrite,
         Self::LoseProposal,
+        Self::CrashAtWrite,
+        Self::HangDisk,
+        Self::RemovedSeed,
+        Self::LoseMajorityAfterWriteOff,
     ];
 }
 
@@ -546,6 +559,10 @@ pub(crate) const CLOCK_SKEW_MS_MAX_WITH_TTL: u64 = 5_000;
 const LATE_WRITE_SCENARIOS: [SimBug; 2] =
     [SimBug::DynamoDb(DynamoDbBug::WriteWithoutDeadline), SimBug::Version(VersionBug::EnableWithoutWait)];
 
+/// The bugs whose scenarios have a removed seed, and a majority loss after a write-off. Some ordinary runs use them.
+const CONTROL_SCENARIOS: [SimBug; 2] =
+    [SimBug::Control(ControlBug::OneSourceEndsQuarantine), SimBug::Control(ControlBug::CompleteDespiteMajorityLoss)];
+
 /// The maximum cluster size in runs with an injected bug.
 const BUG_NODES_MAX: u16 = 6;
 /// The maximum cluster size in simulation runs that exercise the object store, because those runs are slow.
@@ -561,8 +578,9 @@ impl SimOptions {
     /// Derives the options of a run from `seed`, and applies `overrides`.
     #[must_use]
     pub fn generate(seed: u64, overrides: &Overrides) -> Self {
-        if *overrides == (Overrides { trace: overrides.trace, ..Overrides::default() }) && seed % 200 >= 196 {
-            let bug = SimRng::new(seed, "late writes").pick(&LATE_WRITE_SCENARIOS);
+        if *overrides == (Overrides { trace: overrides.trace, ..Overrides::default() }) && seed % 200 >= 192 {
+            let scenarios = if seed % 200 >= 196 { &LATE_WRITE_SCENARIOS } else { &CONTROL_SCENARIOS };
+            let bug = SimRng::new(seed, "late writes").pick(scenarios);
             let overrides = Overrides { bug: Some(bug), ..*overrides };
             let mut options = Self::generate(seed, &overrides);
             crate::scenarios::apply_scenario(&mut options, &overrides);
@@ -698,6 +716,7 @@ impl SimOptions {
         crate::bad_blocks::adjust_options(self, overrides);
         crate::one_impaired_node::adjust_options(self, given);
         chunk_files::adjust_options(self, overrides);
+        crate::crash_points::adjust_options(self, overrides);
     }
 
     /// Spreads simulated requests and faults out in time, so that the purge horizon advances between them. Otherwise
@@ -770,11 +789,18 @@ impl SimOptions {
     #[must_use]
     pub fn has_rebalancing(&self) -> bool {
         let changes = [Fault::ChangeLayout, Fault::ShrinkCluster, Fault::AcceptLoss, Fault::ChangeReplicas];
-        self.has_healing() || self.nemesis.kinds.iter().any(|kind| changes.contains(kind))
+        self.has_healing() || self.has_removed_seed() || self.nemesis.kinds.iter().any(|kind| changes.contains(kind))
     }
 
     pub(crate) fn has_healing(&self) -> bool {
-        self.nemesis.kinds.iter().any(|kind| matches!(kind, Fault::Outage | Fault::LongOutage))
+        self.nemesis
+            .kinds
+            .iter()
+            .any(|kind| matches!(kind, Fault::Outage | Fault::LongOutage | Fault::LoseMajorityAfterWriteOff))
+    }
+
+    pub(crate) fn has_removed_seed(&self) -> bool {
+        self.nemesis.kinds.contains(&Fault::RemovedSeed)
     }
 
     pub(crate) fn changes_replicas(&self) -> bool {

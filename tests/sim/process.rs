@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::epoch::{EpochTracker, Verification};
-use quorate_protocol::purge::{PurgeBug, PurgeEpoch};
+use quorate_protocol::control::ReportRound;
+use quorate_protocol::epoch::Verification;
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{Batch, KeyKind, Mutation, Placeholder};
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
-use quorate_protocol::types::{Durability, Instant};
+use quorate_protocol::types::{BootGeneration, Durability, Instant};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, HoldRequest, HoldStep, Kind, decode_control};
 use quorate_shard::{FeedConfig, HOLD_MAX, Now, Output, Shard, ShardConfig, Source, SourceId};
@@ -17,15 +18,15 @@ use crate::bugs::SimBug;
 use crate::checkers::violation::{Checker, Violation};
 use crate::checkers::{convergence, deletes, disk_state, registers};
 use crate::cluster::{RunPhase, SimCluster};
-use crate::disk::{PendingRead, ShardDisk};
-use crate::event::SimEvent;
+use crate::disk::{DiskImage, PendingRead, ShardDisk};
+use crate::event::{MS, SimEvent};
 use crate::event_queue::TurnTimer;
 use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::parse_frame;
 use crate::node::{SimNode, SimShard};
 use crate::options::SimOptions;
 use crate::rng::SimRng;
-use crate::{chunk_files, epoch, gossip, links, long_outages, nemesis, purge, trace, write_offs};
+use crate::{chunk_files, control, gossip, links, long_outages, nemesis, trace};
 
 /// The maximum number of inputs that a simulated shard handles in one event-loop iteration. The real server has the
 /// same limit.
@@ -42,39 +43,43 @@ pub(crate) fn handle_read_done(sim: &mut SimCluster, shard_id: SimShardId, read:
     sim.push_input(shard_id, input);
 }
 
-/// Starts a node's process from the contents of its disk, unless the node is running, removed or kept down.
+/// Starts a node's process from the contents of its disk, unless the node has one, or is removed or kept down.
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
-    if sim.nodes[at].running || sim.nodes[at].removed || long_outages::keeps_down(sim, node_idx) {
+    if sim.nodes[at].process.is_some() || sim.nodes[at].removed || long_outages::keeps_down(sim, node_idx) {
         return;
     }
     sim.log(|| format!("n{} starts", node_idx + 1));
+    let node = &mut sim.nodes[at];
+    node.incarnation += 1;
+    let generation = node.disk.open();
+    control::start(sim, node_idx, generation);
+}
+
+/// The facts about a process with which its shards start.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ShardStartup {
+    pub(crate) generation: BootGeneration,
+    pub(crate) verification: Verification,
+    pub(crate) unclean_start: bool,
+    pub(crate) is_new_disk: bool,
+}
+
+/// Starts the shards, the failure detector and the links of a process that belongs to the cluster.
+pub(crate) fn start_shards(sim: &mut SimCluster, node_idx: u16, startup: ShardStartup) {
+    let ShardStartup { generation, verification, unclean_start, is_new_disk } = startup;
+    let at = usize::from(node_idx);
     let identity = sim.identity(node_idx);
     let reuse = sim.options.bug == Some(SimBug::ReuseActor);
-    let trust = sim.options.bug == Some(SimBug::TrustLostDisk);
     let async_read_chance = sim.options.disk.async_read;
     let durability = sim.options.durability;
     let node = &mut sim.nodes[at];
-    node.incarnation += 1;
     node.running = true;
-    let unclean_start = node.disk.boot_record.created && !node.disk.boot_record.clean;
-    let is_new_disk = !node.disk.boot_record.created;
-    let origin = epoch::start(sim, node_idx);
-    let node = &mut sim.nodes[at];
-    let tracker = node.epoch_tracker.as_ref().filter(|_| !trust);
-    let verification = tracker.map_or(Verification::Verified, EpochTracker::verification);
-    let generation = node.disk.open();
-    write_offs::complete_discard(node);
     sim.feed_history.record_start(node_idx, sim.now);
     node.disk.corrupt_checkpoints(&mut SimRng::new(sim.now, "checkpoints"));
     node.disk.key_hint_errors = key_hint_errors(&sim.options);
     if node.disk.key_hint_errors > 0 {
         sim.stats.key_hints_lost += node.disk.lose_key_hints();
-    }
-    // At bootstrap, every node stores the initial layout. A node that loses its disk later must query its peers.
-    let skips_admission = sim.options.bug == Some(SimBug::Purge(PurgeBug::SkipAdmission));
-    if sim.now == 0 || skips_admission {
-        node.disk.bootstrap(&node.view.layout, node.view.me);
     }
     let clocks = node.clocks(sim.now);
     let shards = u16::try_from(node.shards.len()).expect("at most 4 shards");
@@ -139,7 +144,6 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     convergence::check_recovered_trees(sim, at);
     sim.exchange_clocks();
     gossip::start(sim, node_idx, generation);
-    purge::start(sim, node_idx, origin);
     links::dial_all_peers(sim, node_idx);
 }
 
@@ -170,7 +174,7 @@ pub(crate) fn stop_cleanly(sim: &mut SimCluster, node_idx: u16) {
 /// Stops a node's process. Committed data survives even if it was not fsynced.
 pub(crate) fn stop(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     let at = usize::from(node_idx);
-    if !sim.nodes[at].running {
+    if sim.nodes[at].process.take().is_none() {
         return;
     }
     sim.log(|| format!("n{} stops: {reason}", node_idx + 1));
@@ -179,8 +183,7 @@ pub(crate) fn stop(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     node.stopped_at = sim.now;
     node.incarnation += 1;
     node.gossip = None;
-    node.epoch_tracker = None;
-    (node.purge_tracker, node.purge_epoch) = (None, PurgeEpoch::NONE);
+    node.purge_epoch = PurgeEpoch::NONE;
     node.disk.delayed_batch = None;
     for sim_shard in &mut node.shards {
         sim_shard.shard = None;
@@ -192,27 +195,42 @@ pub(crate) fn stop(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     links::break_all_links(sim, node_idx);
 }
 
+/// Stops a node's process permanently.
+pub(crate) fn retire(sim: &mut SimCluster, node_idx: u16, reason: &str) {
+    stop(sim, node_idx, reason);
+    sim.nodes[usize::from(node_idx)].removed = true;
+}
+
+/// Restarts a node with `image` in place of its disk, and counts it as degraded.
+pub(crate) fn replace_disk(sim: &mut SimCluster, node_idx: u16, image: DiskImage, reason: &str) {
+    stop(sim, node_idx, reason);
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    node.degraded_at = Some(sim.now);
+    drop(node.disk.replace(image));
+    sim.events.push(sim.now + MS, SimEvent::Start { node: node_idx });
+}
+
 /// Runs one iteration of a simulated shard's event loop. Handles inputs and timers, then commits the shard's write
-/// batches and performs its requested actions until none remain. Returns whether the iteration ran to completion.
-pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
+/// batches and performs its requested actions until none remain.
+pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     let index = usize::from(shard_id.node);
     let node = &mut sim.nodes[index];
     let sim_shard = &mut node.shards[usize::from(shard_id.shard)];
     if !sim_shard.timer.fire(sim.now) {
-        return false;
+        return;
     }
     if node.paused_until > sim.now {
         let until = node.paused_until;
         sim.schedule_turn(shard_id, until);
-        return false;
+        return;
     }
     let now = node.clocks(sim.now);
     let mut reads = Vec::new();
-    handle_inputs(sim, shard_id, now, &mut reads);
+    let report_request = handle_inputs(sim, shard_id, now, &mut reads);
     loop {
         let node = &mut sim.nodes[index];
         let sim_shard = &mut node.shards[usize::from(shard_id.shard)];
-        let Some(shard) = &mut sim_shard.shard else { return false };
+        let Some(shard) = &mut sim_shard.shard else { return };
         if !shard.has_turn() {
             break;
         }
@@ -223,28 +241,31 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
                 shard.handle_commit_failed();
             }
             handle_disk_failure(sim, shard_id.node, "a commit failed: the disk is full");
-            return false;
+            return;
         };
-        let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return false };
+        let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return };
         let needs_sync = shard.handle_committed(now, sequence, &mut shard_disk);
         if needs_sync {
             request_sync(sim, shard_id, sequence);
         }
         nemesis::strand_write(sim, shard_id.node);
         let failed = drain_outputs(sim, shard_id);
-        let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return false };
+        let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return };
         for (peer, correlation) in failed {
             shard.handle_send_failed(now, peer, correlation, &mut shard_disk);
         }
     }
     // Execute outputs that were released without a commit, for example by an fsync.
     for (peer, correlation) in drain_outputs(sim, shard_id) {
-        let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return false };
+        let Some((shard, mut shard_disk)) = running_shard(sim, shard_id, &mut reads) else { return };
         shard.handle_send_failed(now, peer, correlation, &mut shard_disk);
     }
     schedule_reads(sim, shard_id, reads);
     finish_turn(sim, shard_id);
-    true
+    if let Some(round) = report_request {
+        control::handle_report(sim, shard_id.node, shard_id.shard, round);
+    }
+    control::ticks::tick_if_verified(sim, shard_id.node);
 }
 
 /// Returns a shard and its storage, or `None` if its process has stopped.
@@ -259,14 +280,21 @@ fn running_shard<'a>(
     Some((shards[usize::from(shard)].shard.as_mut()?, disk))
 }
 
-fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &mut Vec<PendingRead>) {
+/// Handles the inputs of one turn. Returns the latest request for a report among them.
+fn handle_inputs(
+    sim: &mut SimCluster,
+    shard_id: SimShardId,
+    now: Now,
+    reads: &mut Vec<PendingRead>,
+) -> Option<ReportRound> {
     let (bug, async_read_chance) = (sim.options.bug, sim.options.disk.async_read);
     let SimNode { shards: sim_shards, disk, paused_until, .. } = &mut sim.nodes[usize::from(shard_id.node)];
     let earliest_arrival =
         Instant::from_nanos(if sim.options.nemesis.pause_delays_arrival { *paused_until } else { 0 });
     let SimShard { shard, inbox, waiting, deadlines, last_source_id, .. } =
         &mut sim_shards[usize::from(shard_id.shard)];
-    let Some(shard) = shard else { return };
+    let shard = shard.as_mut()?;
+    let mut report_request = None;
     let mut shard_disk =
         ShardDisk { shard: shard_id.shard, disk, rng: &mut sim.disk_rng, reads, async_read_chance, bug };
     let count = inbox.len().min(INPUTS_PER_TURN);
@@ -308,19 +336,17 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
             ShardInput::Reachability { peer, reachable } => {
                 shard.handle_reachability(now, PeerIndex::new(peer), reachable, &mut shard_disk);
             }
-            ShardInput::Verification(verification) => shard.set_verification(now, verification),
-            ShardInput::CloseFeed => shard.close_feed(now, &mut shard_disk),
-            ShardInput::AcceptLoss => shard.accept_majority_loss(),
-            ShardInput::Purge(state) => shard.set_purge_state(now, state, &mut shard_disk),
+            ShardInput::Update(update) => shard.handle_update(now, update, &mut shard_disk),
+            ShardInput::Report(round) => report_request = Some(round),
             ShardInput::Created(partition) => {
                 shard
                     .handle_created(now, partition, &mut shard_disk)
                     .expect("loading a partition from the simulated disk cannot fail");
             }
-            ShardInput::View(view) => shard.set_view(now, view, &mut shard_disk),
         }
     }
     shard.handle_tick(now, &mut shard_disk);
+    report_request
 }
 
 /// Returns whether `frame` suspends moves and repairs after a slow attempt at a snapshot.
@@ -439,7 +465,7 @@ pub(crate) fn start_sync(sim: &mut SimCluster, node_idx: u16) {
     let fails = disk.fail_sync;
     let elapsed = sim.disk_rng.between(100, sim.options.disk.sync_us_max) * 1_000 * disk.slowdown;
     let event = SimEvent::Synced { node: node_idx, incarnation: node.incarnation, to: disk.sequence, fails };
-    sim.events.push(sim.now + elapsed, event);
+    sim.events.push(sim.now.max(disk.hang.end) + elapsed, event);
 }
 
 /// Handles the end of an fsync: notifies the shards, or stops the node if the fsync failed.
@@ -475,19 +501,19 @@ fn handle_disk_failure(sim: &mut SimCluster, node_idx: u16, reason: &str) {
 fn schedule_reads(sim: &mut SimCluster, shard_id: SimShardId, reads: Vec<PendingRead>) {
     let node = &sim.nodes[usize::from(shard_id.node)];
     let (incarnation, slowdown) = (node.incarnation, node.disk.slowdown);
+    let begin = sim.now.max(node.disk.hang.end);
     for read in reads {
         let elapsed = match read.is_file_job() {
             true => chunk_files::job_time(sim, slowdown),
             false => sim.disk_rng.between(50, sim.options.disk.read_us_max) * 1_000 * slowdown,
         };
-        sim.events.push(sim.now + elapsed, SimEvent::ReadDone { shard_id, incarnation, read: Box::new(read) });
+        sim.events.push(begin + elapsed, SimEvent::ReadDone { shard_id, incarnation, read: Box::new(read) });
     }
 }
 
 /// Ends an iteration of a simulated shard's event loop: checks for overdue requests and unexpected corruption, and
 /// schedules the next iteration.
 fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
-    epoch::poll_verification(sim, shard_id.node);
     chunk_files::report_missing_file(sim, shard_id.node);
     let node = &mut sim.nodes[usize::from(shard_id.node)];
     let (corrupt, slowdown) = (node.corrupt, node.slowdown);

@@ -6,6 +6,7 @@ use crate::checkers::excuses::Excuse;
 use crate::checkers::versions::VersionStats;
 use crate::checkers::violation::Violation;
 use crate::counters::counters;
+use crate::crash_points::WRITE_KINDS;
 use crate::long_outages::OutageStage;
 use crate::options::{Overrides, SimOptions};
 use crate::sites::script::SiteStats;
@@ -37,6 +38,22 @@ counters! {
         pub discards: u64,
         /// The number of acknowledged writes whose last copy was among that data, within the documented limit.
         pub written_off_writes: u64,
+        /// The number of times that a written-off node returned while two members had a majority loss.
+        pub returns_during_majority_loss: u64,
+        /// The number of automatic layouts in which a node is out because of its disk.
+        pub layouts_without_failed_disk: u64,
+        /// The number of nodes that left, and whose removal a member confirmed.
+        pub departures: u64,
+        /// The number of times that a node with an empty disk rejoined through its seeds.
+        pub rejoins: u64,
+        /// The number of those in which it adopted the metadata of a removed seed.
+        pub misled_rejoins: u64,
+        /// The number of times that a quarantined node got another source, or ended its quarantine.
+        pub confirmations: u64,
+        /// The number of times that a quarantined node stopped, because a member had removed one of its sources.
+        pub rejected_seeds: u64,
+        /// The number of crashes at each kind of write of a control thread.
+        pub crashes_at_writes: [u64; WRITE_KINDS],
         /// The number of changes to table settings.
         pub tables: u64,
         /// The number of data frames sent between nodes.

@@ -11,15 +11,19 @@
 //!   Death      instead of that, a node dies for good and must be healed and excused (only seeds that heal)
 //! ```
 
+use std::sync::Arc;
+
 use quorate_model::objects::VersionBug;
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::version::JoinBug;
 
 use crate::bugs::SimBug;
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
 use crate::checkers::{black_box, convergence, disk_state, feed};
 use crate::cluster::{RunPhase, SimCluster};
+use crate::control::{self, ControlInput, MetadataKind, ticks};
 use crate::event::{MS, SimEvent};
-use crate::options::SimOptions;
+use crate::options::{Fault, SimOptions};
 use crate::report::SimStats;
 use crate::sites::client::FIRST_ID as FIRST_SITE_ID;
 use crate::sites::script::SiteScript;
@@ -37,8 +41,8 @@ use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
 use crate::workload::sessions::SessionKind;
 use crate::workload::versions::VersionWorkload;
-use crate::workload::{layout_changes, objects, requests, responses};
-use crate::{addresses, gossip, healing, links, nemesis, process, purge, upgrades, write_offs};
+use crate::workload::{objects, requests, responses};
+use crate::{addresses, crash_points, gossip, healing, links, nemesis, process, upgrades, write_offs};
 
 /// The maximum duration of the simulated client workload. A run with a slow network or long process pauses can reach
 /// this limit.
@@ -103,6 +107,13 @@ impl Simulation {
     /// Runs until all phases are complete or a checker reports a violation.
     pub(crate) fn run(&mut self) {
         disk_state::check_owners(&mut self.sim);
+        if self.sim.violation.is_some() {
+            return;
+        }
+        // The creation of the cluster has writes too.
+        if self.sim.options.nemesis.kinds.contains(&Fault::CrashAtWrite) {
+            crash_points::add(&mut self.sim);
+        }
         if self.sim.options.has_upgrade() {
             upgrades::start(&mut self.sim);
         }
@@ -163,9 +174,7 @@ impl Simulation {
         };
         match event {
             SimEvent::Turn { shard_id, incarnation } if is_current(sim, shard_id.node, incarnation) => {
-                if process::take_turn(sim, shard_id) {
-                    self.admins.finish_decommission(sim, shard_id.node);
-                }
+                process::take_turn(sim, shard_id);
             }
             SimEvent::ReadDone { shard_id, incarnation, read } if is_current(sim, shard_id.node, incarnation) => {
                 process::handle_read_done(sim, shard_id, *read);
@@ -183,12 +192,19 @@ impl Simulation {
             SimEvent::Gossip { node, incarnation } if is_current(sim, node, incarnation) => {
                 gossip::take_turn(sim, node);
             }
+            SimEvent::ControlTick { node, incarnation } if is_current(sim, node, incarnation) => ticks::tick(sim, node),
+            SimEvent::ControlInput { node, incarnation, input } if is_current(sim, node, incarnation) => {
+                control::submit(sim, node, *input);
+            }
             // Discard events for a process that has stopped.
             SimEvent::Turn { .. }
             | SimEvent::ReadDone { .. }
             | SimEvent::Synced { .. }
             | SimEvent::SyncTick { .. }
-            | SimEvent::Gossip { .. } => {}
+            | SimEvent::Gossip { .. }
+            | SimEvent::ControlTick { .. }
+            | SimEvent::ControlInput { .. } => {}
+            SimEvent::EndDeparture { route } => links::break_link(sim, route, MS),
             SimEvent::Deliver(in_flight) => links::deliver(sim, &in_flight),
             SimEvent::BurstSent { pipe } => links::handle_burst_sent(sim, pipe),
             SimEvent::LinkDown { route, epoch } => links::handle_link_down(sim, route, epoch),
@@ -224,20 +240,15 @@ impl Simulation {
                     process::start(sim, node);
                 }
             }
-            // If the path is cut, gossip spreads the metadata later.
-            SimEvent::Metadata { from, node, .. } if !sim.network.is_connected(from, node) => {}
-            SimEvent::Metadata { from, node, metadata } if sim.options.has_upgrade() => {
-                upgrades::deliver_metadata(sim, from, node, &metadata);
-            }
-            SimEvent::Metadata { node, metadata, .. } => layout_changes::receive_metadata(sim, node, &metadata),
+            SimEvent::Metadata { from, node, kind, metadata } => deliver_metadata(sim, from, node, kind, metadata),
             SimEvent::AddressTick => addresses::tick(sim),
-            SimEvent::HealingTick => healing::tick(sim, &mut self.admins),
+            SimEvent::HealingTick => healing::tick(sim),
             SimEvent::UpgradeTick => upgrades::tick(sim),
             // A new epoch repeats the pre-reads in flight. Real epochs are too long for that to affect a percentile.
             SimEvent::PurgeTick if self.site_script.is_timing_requests(sim) => {
                 sim.events.push(sim.now + 1_000 * MS, SimEvent::PurgeTick);
             }
-            SimEvent::PurgeTick => purge::tick(sim),
+            SimEvent::PurgeTick => ticks::purge_tick(sim),
             SimEvent::NextPhase => self.next_phase(),
         }
     }
@@ -395,6 +406,20 @@ impl Simulation {
         };
         self.sim.events.push(self.sim.now + after, SimEvent::NextPhase);
     }
+}
+
+/// Passes cluster metadata to a running node. If the path is cut, gossip spreads the metadata later.
+fn deliver_metadata(sim: &mut SimCluster, from: u16, to: u16, kind: MetadataKind, mut metadata: Arc<ClusterMetadata>) {
+    // A clone that has stopped is no longer in `nodes`.
+    let is_running = sim.nodes.get(usize::from(to)).is_some_and(|node| node.running);
+    if usize::from(from) >= sim.nodes.len() || !is_running || !sim.network.is_connected(from, to) {
+        return;
+    }
+    if sim.options.has_upgrade() {
+        let Some(decoded) = upgrades::transfer(sim, from, to, &metadata) else { return };
+        metadata = Arc::new(decoded);
+    }
+    control::submit(sim, to, ControlInput::Metadata { from, kind, metadata });
 }
 
 /// Returns whether replicas or failure detectors still disagree, or a cluster metadata change may still be spreading.

@@ -5,6 +5,7 @@
 
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_model::feed::FeedBug;
+use quorate_protocol::control::ControlBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::types::Durability;
 use quorate_protocol::version::JoinBug;
@@ -85,7 +86,11 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::NewCallerOnRetry => with_http_model(options, Model::Object),
         SimBug::UpdateAnyRevision => with_model(options, Model::Update),
         SimBug::LockAnyRevision => with_model(options, Model::Lock),
-        SimBug::AnnounceAddressOnce => with_faults(options, &[Fault::ChangeAddress], options.durability),
+        SimBug::Control(ControlBug::AnnounceAddressOnce) => {
+            with_faults(options, &[Fault::ChangeAddress], options.durability)
+        }
+        SimBug::Control(ControlBug::CompleteDespiteMajorityLoss) => crate::long_outages::expose_majority_loss(options),
+        SimBug::Control(_) => crate::removed_seed::expose(options),
         SimBug::WriteNewFormatEarly | SimBug::EnableBeforeAllPrepared | SimBug::SkipFormatGate => {
             with_faults(options, &[Fault::RollBack, Fault::ChangeTable], options.durability);
         }

@@ -17,11 +17,11 @@ use quorate_protocol::ring::ClusterMetadata;
 use crate::bugs::SimBug;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
+use crate::control::{self, ControlInput};
 use crate::event::{MS, SimEvent};
 use crate::network::{LinkId, LinkKind};
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use crate::workload::layout_changes::receive_metadata;
 use crate::{links, process};
 
 const OLD: FormatLevel = FormatLevel::OLDEST;
@@ -95,9 +95,12 @@ fn send(sim: &mut SimCluster, request: &Request) {
         return sim.upgrade.requests.clear();
     }
     let Some(phase) = request.phase else { return };
-    let formats = node.metadata.formats().apply(phase).expect("a process is prepared before it is enabled");
-    let metadata = Arc::new(node.metadata.clone().with_formats(formats));
-    receive_metadata(sim, request.node_idx, &metadata);
+    control::submit(sim, request.node_idx, ControlInput::EnableFormats(phase));
+    // The command ends if it gets no reply.
+    let node = &sim.nodes[usize::from(request.node_idx)];
+    if node.incarnation != request.incarnation || node.metadata.formats().apply(phase) != Ok(node.metadata.formats()) {
+        return sim.upgrade.requests.clear();
+    }
     sim.stats.formats_enabled += u64::from(sim.upgrade.requests.is_empty());
 }
 
@@ -111,10 +114,19 @@ pub(crate) fn roll_back(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
         }
     } else if !std::mem::replace(&mut sim.upgrade.has_restored_disk, true) {
         let node = &mut sim.nodes[at];
-        node.metadata = node.metadata.clone().without_formats();
+        node.metadata = Arc::new(ClusterMetadata::clone(&node.metadata).without_formats());
+        node.disk.boot_record.edit_metadata(ClusterMetadata::without_formats);
         Arc::make_mut(&mut node.view).formats = node.metadata.formats();
         let release = sim.upgrade.rng.pick(&[OLD, NEW]);
         restart(sim, node_idx, release, duration_ns);
+    }
+}
+
+/// Gives the disk of a starting node the levels of its previous one. Only [`roll_back`] returns to an unprepared disk.
+pub(crate) fn keep_formats(sim: &mut SimCluster, node_idx: u16) {
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    if sim.options.has_upgrade() {
+        node.disk.boot_record.edit_metadata(|stored| stored.with_formats(node.metadata.formats()));
     }
 }
 
@@ -158,13 +170,17 @@ fn check_readable(sim: &mut SimCluster, node_idx: u16, record: &[u8]) {
     }
 }
 
-/// Passes encoded metadata from one node to another, unless the sender's level rules out a session between them.
-pub(crate) fn deliver_metadata(sim: &mut SimCluster, from: u16, to: u16, metadata: &ClusterMetadata) {
-    if metadata.formats().check_new_session(session_with(sim, to, LinkKind::Control)).is_ok() {
-        let record = encode(sim, &sim.nodes[usize::from(from)], metadata);
-        check_readable(sim, to, &record);
-        receive_metadata(sim, to, &Arc::new(ClusterMetadata::from_record(&record).expect("the record is valid")));
-    }
+/// Returns metadata as its receiver decodes it, or `None` if the sender's level rules out a session between them.
+pub(crate) fn transfer(
+    sim: &mut SimCluster,
+    from: u16,
+    to: u16,
+    metadata: &ClusterMetadata,
+) -> Option<ClusterMetadata> {
+    metadata.formats().check_new_session(session_with(sim, to, LinkKind::Control)).ok()?;
+    let record = encode(sim, &sim.nodes[usize::from(from)], metadata);
+    check_readable(sim, to, &record);
+    Some(ClusterMetadata::from_record(&record).expect("the record is valid"))
 }
 
 fn session_with(sim: &SimCluster, peer: u16, kind: LinkKind) -> SessionFormats {

@@ -5,15 +5,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::purge::{PurgeEpoch, PurgeState, PurgeTracker, WRITE_OFF_EPOCHS};
+use quorate_protocol::epoch::Verification;
+use quorate_protocol::purge::{PurgeEpoch, PurgeState, WRITE_OFF_EPOCHS};
 use quorate_protocol::ring::Layout;
-use quorate_protocol::types::{Hlc, Instant, NodeId};
+use quorate_protocol::types::{Hlc, NodeId};
 use quorate_protocol::version::Dot;
+use quorate_shard::VoteState;
 
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
 use crate::checkers::history::ItemHistory;
 use crate::checkers::violation::Checker;
 use crate::cluster::SimCluster;
+use crate::control::polls;
 use crate::event::{MS, SimEvent};
 use crate::node::{SimNode, node_id};
 use crate::{healing, process};
@@ -35,6 +38,8 @@ pub(crate) struct WriteOffHistory {
     refilled_in: BTreeMap<u16, PurgeEpoch>,
     /// The out nodes that a layout has shown as written off, each with the time at which it went out.
     written_off: BTreeSet<(NodeId, u64)>,
+    /// The time since which each node has had a majority loss whenever it reported its purge progress.
+    majority_losses: BTreeMap<u16, u64>,
     /// The cut that the horizon must pass while a node stays dead, and the deadline for that.
     pub(crate) purge_goal: Option<(Hlc, u64)>,
 }
@@ -47,15 +52,32 @@ struct LostDisk {
     epoch: PurgeEpoch,
 }
 
-/// Tells a node's purge tracker if the node is known to have lost its disk.
-pub(crate) fn report_lost_disk(sim: &mut SimCluster, node_idx: u16) {
-    let node = &mut sim.nodes[usize::from(node_idx)];
-    if let Some(tracker) = &mut node.purge_tracker
-        && node.epoch_tracker.as_ref().is_some_and(|epochs| epochs.verification().has_lost_writes())
-    {
-        tracker.handle_lost_disk();
-        sim.write_offs.lost_disks.insert(node_idx, LostDisk { at: sim.now, epoch: node.purge_epoch });
+/// Records whether a node knows that it has lost its disk.
+pub(crate) fn record_verification(sim: &mut SimCluster, node_idx: u16, verification: Verification) {
+    if verification.has_lost_writes() {
+        let epoch = sim.nodes[usize::from(node_idx)].purge_epoch;
+        sim.write_offs.lost_disks.insert(node_idx, LostDisk { at: sim.now, epoch });
     }
+}
+
+/// Records whether a node has a majority loss while it reports its purge progress.
+pub(crate) fn record_majority_loss(sim: &mut SimCluster, node_idx: u16) {
+    if has_majority_loss(&sim.nodes[usize::from(node_idx)]) {
+        sim.write_offs.majority_losses.entry(node_idx).or_insert(sim.now);
+    } else {
+        sim.write_offs.majority_losses.remove(&node_idx);
+    }
+}
+
+fn has_majority_loss(node: &SimNode) -> bool {
+    let mut shards = node.shards.iter().flat_map(|state| &state.shard);
+    shards.any(|shard| shard.partitions_in(VoteState::MajorityLost).next().is_some())
+}
+
+/// Returns the members that have reported a majority loss since before the time `until`, and still have it.
+pub(crate) fn members_with_majority_loss(sim: &SimCluster, until: u64) -> Vec<u16> {
+    let reported = sim.write_offs.majority_losses.iter().filter(|(_, since)| **since <= until).map(|(at, _)| *at);
+    reported.filter(|at| sim.nodes.get(usize::from(*at)).is_some_and(has_majority_loss)).collect()
 }
 
 /// Returns the number of epochs by which a node has stayed behind `epoch`.
@@ -74,8 +96,7 @@ pub(crate) fn was_left_behind(sim: &SimCluster, node_idx: u16, since: u64) -> bo
 pub(crate) fn epochs_missed(sim: &SimCluster, node_idx: u16) -> impl Iterator<Item = u32> {
     let id = node_id(node_idx);
     let others = sim.nodes.iter().filter(move |node| node.view.me != id && sim.purge.epoch.accepts(node.purge_epoch));
-    let trackers = others.filter_map(|node| node.purge_tracker.as_ref());
-    trackers.map(move |tracker| tracker.status(Instant::from_nanos(sim.now)).excused.missed_by(id))
+    others.filter_map(|node| node.purge_status(sim.now)).map(move |status| status.excused.missed_by(id))
 }
 
 /// Checks the purge state that a node is about to apply, and records its epoch.
@@ -151,6 +172,14 @@ pub(crate) fn restart(sim: &mut SimCluster, node_idx: u16) {
         let message = format!("n{} discards an intact disk after missing only {missed} epochs", node_idx + 1);
         sim.report_violation(Checker::Healing, message);
     }
+    // This process has heard from the members only since its start. It tolerates one that lacks data.
+    let damaged =
+        members_with_majority_loss(sim, sim.nodes[at].process.as_ref().map_or(0, |process| process.started_at));
+    if damaged.len() > 1 {
+        let message =
+            format!("n{} discards its data although {damaged:?} (0-based) have a majority loss", node_idx + 1);
+        sim.report_violation(Checker::Healing, message);
+    }
     sim.stats.discards += 1;
     give_up_last_copies(sim, node_idx);
     sim.nodes[at].restore_loop = None;
@@ -165,15 +194,6 @@ pub(crate) fn restart(sim: &mut SimCluster, node_idx: u16) {
     }
     let delay = if is_killed { sim.nemesis_rng.between(1, 1_000) * MS } else { MS };
     sim.events.push(sim.now + delay, SimEvent::Start { node: node_idx });
-}
-
-/// Drops the data of a starting node if its previous process has asked for that.
-pub(crate) fn complete_discard(node: &mut SimNode) {
-    let stored = node.disk.boot_record.purge_record.as_deref();
-    if let Some(record) = stored.and_then(PurgeTracker::record_after_discard) {
-        node.disk.discard_items(node.metadata.layout(), node.view.me);
-        node.disk.boot_record.purge_record = Some(record);
-    }
 }
 
 /// Withdraws the acknowledgments that the documented limit of a write-off excludes: it is the loss of one disk. A write
@@ -225,7 +245,7 @@ pub(crate) fn has_purged_without_dead(sim: &mut SimCluster) -> bool {
             return false;
         }
         let Some(decider) = (0..sim.options.nodes).find(|at| sim.nodes[usize::from(*at)].running) else { return true };
-        let input = healing::poll(sim, decider);
+        let input = polls::observe(sim, decider);
         if !input.layout.healing().out.keys().any(|dead| input.check_excusal(*dead).is_ok()) {
             return true;
         }
@@ -234,8 +254,7 @@ pub(crate) fn has_purged_without_dead(sim: &mut SimCluster) -> bool {
         return false;
     };
     if sim.now > deadline {
-        let trackers = sim.nodes.iter().filter_map(|node| node.purge_tracker.as_ref());
-        let status = trackers.map(|tracker| tracker.status(Instant::from_nanos(sim.now))).next();
+        let status = sim.nodes.iter().find_map(|node| node.purge_status(sim.now));
         sim.report_violation(Checker::Healing, format!("a dead node stops purging, and no guard says why: {status:?}"));
     }
     sim.stats.purges_without_dead += u64::from(sim.purge.horizon > cut);

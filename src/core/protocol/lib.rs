@@ -26,6 +26,7 @@
 //! | [`membership`] | Failure detection by SWIM with Lifeguard, and clock skew detection |
 //! | [`epoch`] | Detection of data directories that were rolled back, cloned or replaced |
 //! | [`purge`] | Purge epochs, and the horizon below which tombstones are removed |
+//! | [`control`] | The decisions of a node as a whole: joining, healing, discarding its data and leaving |
 //! | [`timeline`] | The steps of a request, and the attribution of its time to them |
 //! | `macros` | The conversions of newtypes, and enums with named variants |
 //! | `test_util` | Sample values for tests (feature `test-util`) |
@@ -34,6 +35,7 @@
 mod macros;
 
 pub mod access;
+pub mod control;
 pub mod epoch;
 pub mod formats;
 pub mod latency;

@@ -77,6 +77,17 @@ pub struct View {
 }
 
 impl View {
+    /// Creates the first view of a process. The peer indexes follow the order of the node IDs.
+    #[must_use]
+    pub fn new(me: NodeId, spec: &ClusterSpec, metadata: &ClusterMetadata) -> Self {
+        let settings = metadata.effective_settings();
+        let quorums = (settings.read_quorum(), settings.write_quorum());
+        let nodes: Vec<_> = metadata.registry().all_members().map(|member| member.id).collect();
+        let indexes = (0..).zip(&nodes).map(|(index, node)| (*node, PeerIndex(index))).collect();
+        let view = Self { nodes, indexes, ..Self::from_layout(me, spec, metadata.layout().clone(), quorums) };
+        view.with_metadata(metadata).with_settings(&settings)
+    }
+
     /// Creates a node's first snapshot of the cluster state, computing the partition layout from the cluster's initial
     /// definition.
     ///

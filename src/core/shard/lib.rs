@@ -83,6 +83,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::control::{ControlReport, ShardUpdate};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::membership::ClockSkew;
@@ -96,7 +97,7 @@ use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Frame, Kind, ReplicaHealth, Request};
+use quorate_protocol::wire::{CopyRole, Frame, Kind, PartitionCopy, ReplicaHealth, Request};
 use rand_core::SeedableRng;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -356,6 +357,52 @@ impl Shard {
             health.corrupt_partitions.clear();
         }
         health
+    }
+
+    /// Applies an update from the node's [`Control`](quorate_protocol::control::Control).
+    pub fn handle_update(&mut self, now: Now, update: ShardUpdate, storage: &mut dyn Storage) {
+        match update {
+            ShardUpdate::View(view) => self.set_view(now, view, storage),
+            ShardUpdate::Verification(verification) => self.set_verification(now, verification),
+            ShardUpdate::Purge(state) => self.set_purge_state(now, state, storage),
+            ShardUpdate::AcceptLoss => self.accept_majority_loss(),
+            ShardUpdate::CloseFeed => self.close_feed(now, storage),
+        }
+    }
+
+    /// Returns the facts about this shard from which its node decides on its verification and its departure.
+    #[must_use]
+    pub fn control_report(&self, now: Now) -> ControlReport {
+        ControlReport {
+            is_unverified: self.is_unverified(),
+            has_majority_loss: self.partitions_in(VoteState::MajorityLost).next().is_some(),
+            has_left: self.has_left(),
+            has_feed_readers: self.has_feed_readers(now),
+        }
+    }
+
+    /// Returns the partitions that this shard stores or moves, in order. Their sizes are 0, because only the storage
+    /// knows them.
+    #[must_use]
+    pub fn copies(&self) -> Vec<PartitionCopy> {
+        let owned = |partition| PartitionCopy {
+            partition,
+            bytes: 0,
+            role: CopyRole::Owner,
+            unverified: false,
+            is_moving: false,
+            waits_for: Vec::new(),
+        };
+        let stored = self.partitions_in_sync().map(|(partition, _)| (partition, owned(partition)));
+        let mut copies: BTreeMap<_, _> = stored.collect();
+        for MoveStatus { partition, role, waits_for, is_pinned } in self.moves() {
+            let role = if is_pinned { CopyRole::Pinned } else { role.into() };
+            copies.insert(partition, PartitionCopy { role, is_moving: true, waits_for, ..owned(partition) });
+        }
+        for partition in self.unverified_partitions().chain(self.partitions_in(VoteState::MajorityLost)) {
+            copies.entry(partition).and_modify(|copy| copy.unverified = true);
+        }
+        copies.into_values().collect()
     }
 
     /// Accepts the majority losses that this shard has detected so far, and votes in their partitions again. The

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::ring::{ClusterMetadata, MemberRegistry, Removal, RemovedBy, ReplicaSet};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
+use quorate_protocol::wire::CopyRole;
 
 use crate::label::labels_of;
 use crate::member_report::MemberReport;
@@ -71,7 +72,7 @@ pub fn check_data_loss(
         let is_unverified = |node: NodeId| {
             let Some(report) = reports.get(&node).filter(|report| report.moves.is_some()) else { return false };
             // A learner has acknowledged no writes, so it cannot have lost any.
-            let copy = report.copy(partition).filter(|copy| before.is_none() || copy.role != "learner");
+            let copy = report.copy(partition).filter(|copy| before.is_none() || copy.role != CopyRole::Learner);
             !report.is_same_cluster(current.layout()) || copy.is_some_and(|copy| copy.unverified)
         };
         let planned = before.into_iter().chain([current.layout()]).map(|layout| ReplicaSet::of(layout, partition));

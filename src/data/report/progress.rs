@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_protocol::ring::{ClusterMetadata, Layout, RemovedBy, ReplicaSet};
 use quorate_protocol::types::{NodeId, PartitionId};
-use quorate_protocol::wire::PartitionCopy;
+use quorate_protocol::wire::{CopyRole, PartitionCopy};
 use serde_json::{Value as Json, json};
 
 use crate::data_loss;
@@ -119,7 +119,7 @@ impl ChangeProgress {
         let copies: BTreeMap<(PartitionId, NodeId), &PartitionCopy> = same_cluster
             .filter_map(|(node, reports)| Some((node, reports.moves.as_ref()?)))
             .flat_map(|(node, moves)| moves.copies.iter().map(|copy| ((copy.partition, *node), copy)))
-            .filter(|(_, copy)| copy.role != "not_owner")
+            .filter(|(_, copy)| copy.role != CopyRole::NotOwner)
             .collect();
         for partition in layout.partitions() {
             let replicas = copies.range((partition, NodeId::new(0))..=(partition, NodeId::new(u128::MAX)));
@@ -161,14 +161,14 @@ impl ChangeProgress {
         is_settled: bool,
     ) {
         let size = replicas.values().map(|copy| copy.bytes).max().unwrap_or_default();
-        let moving_owners = || replicas.values().filter(|copy| copy.is_moving && copy.role == "owner");
+        let moving_owners = || replicas.values().filter(|copy| copy.is_moving && copy.role == CopyRole::Owner);
         self.required.extend(replicas.values().flat_map(|copy| &copy.waits_for));
         for to in metadata.layout().owners(partition) {
             let is_new = metadata.previous_layout().is_some_and(|before| !before.is_owner(partition, to));
             let copy = replicas.get(&to);
             let is_transferred = match copy {
                 // A continuing owner takes part in the move but already has the data.
-                Some(copy) => copy.role == "owner" && !(is_new && copy.is_moving),
+                Some(copy) => copy.role == CopyRole::Owner && !(is_new && copy.is_moving),
                 None => self.unresponsive.contains(&to) && (is_settled || !is_new),
             };
             if is_new || !is_transferred {
@@ -204,7 +204,7 @@ impl ChangeProgress {
         // An out node may be unable to delete its copies, and no move depends on that.
         let holders = replicas.keys().filter(|node| !metadata.layout().is_out(**node));
         self.draining += holders.filter(|node| !metadata.layout().is_owner(partition, **node)).count();
-        self.pinned += replicas.values().filter(|copy| copy.role == "pinned").count();
+        self.pinned += replicas.values().filter(|copy| copy.role == CopyRole::Pinned).count();
     }
 
     /// Returns whether a partition's move is blocked until an administrator accepts that writes stored on dead members
@@ -220,11 +220,11 @@ impl ChangeProgress {
             return false;
         }
         // After a pause, the previous layout no longer lists the old owners, so count those that report as owners.
-        let surviving = replicas.values().filter(|copy| copy.role == "owner").count() + self.unresponsive.len();
+        let surviving = replicas.values().filter(|copy| copy.role == CopyRole::Owner).count() + self.unresponsive.len();
         let before = metadata.previous_layout();
         let copies = before.map_or(0, Layout::replica_set_size).max(metadata.layout().replica_set_size());
         let dead = copies.saturating_sub(surviving).min(data_loss::dead_members(registry).count());
-        let unverified = replicas.values().filter(|copy| copy.role == "owner" && copy.unverified).count();
+        let unverified = replicas.values().filter(|copy| copy.role == CopyRole::Owner && copy.unverified).count();
         let is_unverified = |node| replicas.get(&node).is_some_and(|copy| copy.unverified);
         dead > 0 && (dead + unverified) * 2 >= copies
             || before.is_some_and(|before| {
@@ -289,7 +289,7 @@ pub fn settled_partitions(layout: &Layout, reports: &BTreeMap<NodeId, MemberRepo
     let moves =
         reports.values().filter(|reports| reports.is_same_cluster(layout)).filter_map(|reports| reports.moves.as_ref());
     let copies = moves.filter(|moves| moves.layout == layout.id()).flat_map(|moves| &moves.copies);
-    copies.filter(|copy| copy.role == "owner" && !copy.is_moving).map(|copy| copy.partition).collect()
+    copies.filter(|copy| copy.role == CopyRole::Owner && !copy.is_moving).map(|copy| copy.partition).collect()
 }
 
 /// Returns the out nodes whose copies are known to be rebuilt: each partition is settled, or moves between other nodes.

@@ -4,7 +4,7 @@ use quorate_protocol::replica::inspection::{InspectedReplica, Inspection, Replic
 use quorate_protocol::ring::{ClusterMetadata, KeyHash, Layout, OutNode, RingParameters, Roster, replan};
 use quorate_protocol::types::{ActorId, Address, ClusterId, Hlc, NodeId, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
-use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy, PeerStatus};
+use quorate_protocol::wire::{CopyRole, NodeMoves, NodeStatus, PartitionCopy, PeerStatus};
 
 use crate::member_report::MemberReport;
 use crate::member_status::MemberStatus;
@@ -46,7 +46,7 @@ pub fn member(node: u128, status: Result<NodeStatus, String>) -> MemberStatus {
 /// Returns a replica of 100 bytes that is not moving.
 #[must_use]
 pub fn owned_copy(partition: PartitionId) -> PartitionCopy {
-    let role = "owner".to_owned();
+    let role = CopyRole::Owner;
     PartitionCopy { partition, bytes: 100, role, unverified: false, is_moving: false, waits_for: Vec::new() }
 }
 

@@ -18,6 +18,7 @@ use quorate_frontend::RateLimitedLog;
 use quorate_pki::Role;
 use quorate_pki::secrets::hash_token;
 use quorate_protocol::access::{AccessKey, AccessLevel, AccessPolicy, AccessSecret, GrantIndex, Resource};
+use quorate_protocol::control::PolicyStatus;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{Failure, FailureCode};
 
@@ -71,21 +72,11 @@ impl AccessControl {
         self.synchronized.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_synchronized(&self) {
-        self.synchronized.store(true, Ordering::Release);
-    }
-
-    pub(crate) fn set_cut_off(&self, cut_off: bool) {
-        self.cut_off.store(cut_off, Ordering::Release);
-    }
-
-    /// Refuses the requests of all principals with a retryable error until [`Self::resume`] is called.
-    pub(crate) fn suspend(&self) {
-        self.suspended.store(true, Ordering::Release);
-    }
-
-    pub(crate) fn resume(&self) {
-        self.suspended.store(false, Ordering::Release);
+    /// Adopts the control thread's knowledge of whether the policy is current. The policy must be merged first.
+    pub(crate) fn set_status(&self, status: PolicyStatus) {
+        self.cut_off.store(status.is_cut_off, Ordering::Release);
+        self.synchronized.store(status.is_synchronized, Ordering::Release);
+        self.suspended.store(status.is_suspended, Ordering::Release);
     }
 
     pub(crate) fn is_suspended(&self) -> bool {

@@ -146,7 +146,7 @@ impl NodeMonitor {
             rejected: self.handles.rejected(),
             request_bytes: self.handles.limits.admission.bytes() as u64,
             storage: self.handles.disks.storage_stats.snapshot(),
-            disk_epoch_updates: u64::from(self.handles.cluster.disk_epoch_updates.load(Ordering::Relaxed)),
+            disk_epoch_updates: u64::from(self.handles.cluster.snapshot().disk_epoch_updates),
             quic: self.stats.snapshot(),
             http: self.handles.measurements.http.stats(),
             tables: self.handles.requests.table_totals(),

@@ -58,7 +58,7 @@ impl LinkOwner for ControlLink {
     }
 
     fn authorize(&self, remote: &Peer) -> Result<(), String> {
-        self.cx.cluster.quarantine().check(remote.node())?;
+        self.cx.cluster.snapshot().quarantine.check(remote.node())?;
         self.cx.accept_policy.authorizer.authorize_link(self.node, remote)?;
         self.cx.cluster.format_gate.admit(remote, ConnectionPurpose::Control).map_err(|mismatch| mismatch.to_string())
     }

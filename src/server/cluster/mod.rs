@@ -10,9 +10,8 @@
 //! | `clock_skew` | Polling of the members' wall clocks, to check this node's clock against the majority |
 //! | `revocation` | The checks and the effect of revoking a certificate |
 //! | `context` | The handles that these modules share |
-//! | `command`, `bootstrap` | The commands for the `control` module, and the state with which a node joins |
+//! | `command` | The commands for the `control` module |
 
-pub(crate) mod bootstrap;
 pub(crate) mod clock_skew;
 pub(crate) mod command;
 pub(crate) mod context;

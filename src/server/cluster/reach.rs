@@ -11,15 +11,14 @@ use quinn::{ConnectionError, TransportErrorCode};
 use quorate_config::server::SHARDS_MAX;
 use quorate_pki::ExpectedNode;
 use quorate_pki::tls::SERVER_NAME;
+use quorate_protocol::types::NodeId;
 use quorate_protocol::types::limits::NODES_MAX;
-use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{ReachRequest, ReachTarget};
 use quorate_transport::close_code::close;
 use quorate_transport::{CloseCode, SessionError, describe_close, resolve, try_each};
 use tokio::time::{Instant, timeout_at};
 
 use super::context::ControlContext;
-use crate::state::local::LocalNode;
 
 /// The longest time spent on a target, however long the administrator would wait.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10);
@@ -40,22 +39,11 @@ pub(crate) async fn check(cx: &ControlContext, request: &ReachRequest) -> Vec<(N
     request.targets.iter().zip(results).filter_map(|(target, result)| Some((target.node, result.err()?))).collect()
 }
 
-/// Fails unless this node advertises `address`. As a member, it would replace any other address at once.
-pub(crate) fn check_advertised(local: &LocalNode, address: &HostPort) -> Result<(), String> {
-    let advertised = &local.config.advertise;
-    if address == advertised {
-        return Ok(());
-    }
-    Err(format!(
-        "the node is listed at {address}, but advertises {advertised}; use that address, or correct advertise or \
-         listen in the node's configuration"
-    ))
-}
-
 async fn check_target(cx: &ControlContext, target: &ReachTarget, timeout: Duration) -> Result<(), String> {
     let node = target.node;
     if node == cx.local.id {
-        return check_advertised(&cx.local, &target.address);
+        // As a member, this node would replace any other address at once.
+        return target.address.check_advertised(&cx.local.config.advertise);
     }
     let link = cx.peers.links().get(&node).map(quorate_transport::Link::status);
     if link.is_some_and(|link| link.up && link.address == target.address)

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use quorate_pki::time::{BACKDATE, to_issue_time};
 use quorate_pki::{Identity, Issuance, ReloadableCredentials, RevocationSet, Role};
 use quorate_protocol::access::{AccessPolicy, RevokedCertificates};
+use quorate_protocol::control::Source;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, FailureCode, RevokedNodes};
 use quorate_transport::Peer;
@@ -49,4 +50,27 @@ pub(crate) fn validate(change: &AccessPolicy, admin: &Peer) -> Result<(), Failur
         );
     }
     Ok(())
+}
+
+/// Returns `peer` as the source of a rejoin, or `None` unless it is a node.
+pub(crate) fn source_of(peer: &Peer) -> Option<Source> {
+    let issued = Issuance::from_certificate(peer.chain().first()?).ok()?.issued;
+    Some(Source { node: peer.node()?, issued })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::types::{ClusterId, NodeId};
+
+    use super::*;
+
+    /// The quarantine recognizes the identity of a node without this crate's parser.
+    #[test]
+    fn revoked_identity_of_a_node_revokes_only_its_earlier_certificates() {
+        let node = NodeId::new(7);
+        let mut revoked = RevokedCertificates::default();
+        revoked.insert(Identity { cluster: ClusterId::new(1), role: Role::Node(node) }.to_string(), 5.into());
+        assert!(revoked.revokes_node(node, 4.into()));
+        assert!(!revoked.revokes_node(node, 5.into()) && !revoked.revokes_node(NodeId::new(8), 4.into()));
+    }
 }

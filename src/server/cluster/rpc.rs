@@ -8,6 +8,7 @@ use quorate_frontend::{RetryPolicy, ShardClient, spawn};
 use quorate_http::{MemberQuery, TableLister};
 use quorate_pki::Role;
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::control::Bootstrap;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::TableOwner;
 use quorate_protocol::wire::{
@@ -21,17 +22,15 @@ use quorate_transport::{
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
-use super::bootstrap::Bootstrap;
-use super::command::{COMMAND_QUEUE_MAX, ControlCommand};
+use super::command::{COMMAND_QUEUE_MAX, ControlCommand, MetadataChange};
 use super::context::ControlContext;
+use super::revocation::source_of;
 use crate::audit::{self, AuditOutcome, PendingActions};
 use crate::limits::control_rate::RateLimiter;
 use crate::peers::accept::SessionHandler;
 use crate::peers::authorize::LIVENESS_PROBE;
 use crate::peers::peer_clocks::PeerClocks;
 use crate::reply::send_reply;
-use crate::state::inbox::ShardInput;
-use crate::state::quarantine::{Source, Sources};
 use crate::status::handles::NodeHandles;
 use crate::status::queries;
 
@@ -84,7 +83,7 @@ impl RequestHandler for ControlHandler {
     fn on_datagram(&self, peer: &Peer, datagram: Bytes) {
         if let (Some(gossip), Some(node)) = (self.0.handles.peers.gossip(), peer.node())
             && datagram != LIVENESS_PROBE
-            && self.0.handles.cluster.quarantine().check(Some(node)).is_ok()
+            && self.0.handles.cluster.snapshot().quarantine.check(Some(node)).is_ok()
         {
             gossip.handle_datagram(node, &datagram);
         }
@@ -152,7 +151,8 @@ impl ControlHandler {
         if frame.kind() != Some(Kind::Rejoin) {
             handles
                 .cluster
-                .quarantine()
+                .snapshot()
+                .quarantine
                 .check(peer.node())
                 .map_err(|text| Failure::new(FailureCode::Unreadable, text))?;
         }
@@ -175,15 +175,14 @@ impl ControlHandler {
                 let metadata = ClusterMetadata::from_record(&frame.body).map_err(bad_input)?;
                 self.0.cx.enforce_policy_of(&metadata);
                 let command = |reply_tx| ControlCommand::Metadata(Box::new(metadata), Some(reply_tx));
-                self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata)));
+                self.submit(responder, command, |merged| Ok((Kind::MetadataReply, merged?.to_record().into())));
                 Ok(None)
             }
             Some(Kind::Metadata) => metadata_reply(handles).map(Some),
             Some(Kind::Change) => {
                 let LayoutChange { expected, metadata } = decode_control(&frame.body, "change").map_err(bad_input)?;
                 let metadata = decode_admin_metadata(&metadata)?;
-                let command = |reply_tx| ControlCommand::ChangeLayout(expected, Box::new(metadata), reply_tx);
-                self.submit_change(responder, command);
+                self.submit_change(responder, MetadataChange::Layout(expected, Box::new(metadata)));
                 Ok(None)
             }
             Some(Kind::Tables) => {
@@ -215,12 +214,12 @@ impl ControlHandler {
             Some(Kind::ChangeAccess) => {
                 let change = AccessPolicy::from_record(&frame.body).map_err(bad_input)?;
                 super::revocation::validate(&change, peer)?;
-                self.submit_change(responder, |reply_tx| ControlCommand::ChangeAccess(change, reply_tx));
+                self.submit_change(responder, MetadataChange::Access(change));
                 Ok(None)
             }
             Some(Kind::EnableFormats) => {
                 let phase = decode_control(&frame.body, "format phase").map_err(bad_input)?;
-                self.submit_change(responder, |reply_tx| ControlCommand::EnableFormats(phase, reply_tx));
+                self.submit_change(responder, MetadataChange::Formats(phase));
                 Ok(None)
             }
             Some(Kind::AcceptLoss) => self.handle_accept_loss(responder).map(|()| None),
@@ -318,36 +317,37 @@ impl ControlHandler {
 
     fn handle_change_quotas(&self, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let change = AccessPolicy::default().with_quotas(decode_control(&frame.body, "quotas").map_err(bad_input)?);
-        self.submit_change(responder, |reply_tx| ControlCommand::ChangeAccess(change, reply_tx));
+        self.submit_change(responder, MetadataChange::Access(change));
         Ok(())
     }
 
     fn handle_change_settings(&self, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let change = decode_control(&frame.body, "settings").map_err(bad_input)?;
-        self.submit_change(responder, |reply_tx| ControlCommand::ChangeSettings(change, reply_tx));
+        self.submit_change(responder, MetadataChange::Settings(change));
         Ok(())
     }
 
     fn handle_accept_loss(&self, responder: &mut Responder) -> Result<(), Failure> {
         let handles = self.0.handles.clone();
         handles.cluster.require_view()?;
-        let health = handles.replica_health();
-        // An administrator who gives up single items has not confirmed the sources of a quarantine.
-        let ends_quarantine = !health.has_lost_items() || !health.majority_losses.is_empty();
-        handles.inboxes.notify(|| ShardInput::AcceptLoss);
-        let responder = responder.defer();
         let commands = self.0.cx.commands.clone();
+        let responder = responder.defer();
         spawn(async move {
-            if ends_quarantine && handles.cluster.quarantine().is_active() {
-                // The queue closes only when the node stops.
-                drop(commands.send(ControlCommand::EndQuarantine).await);
-            }
-            // A shard handles its inputs in order, so its report confirms the acceptance.
-            let reply = match handles.inboxes.reports().await.len() == handles.inboxes.len() {
-                true => Ok((Kind::Pong, Bytes::new())),
-                false => Err(Failure::new(FailureCode::TimedOut, "a shard did not respond; check `quorate status`")),
+            let accepted = async {
+                let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
+                let (reply_tx, reply_rx) = oneshot::channel();
+                let command = ControlCommand::AcceptLoss(handles.replica_health(), reply_tx);
+                commands.send(command).await.map_err(|_| stopping())?;
+                reply_rx.await.map_err(|_| stopping())??;
+                // A shard handles its inputs in order, so its report confirms the acceptance.
+                match handles.inboxes.reports().await.len() == handles.inboxes.len() {
+                    true => Ok((Kind::Pong, Bytes::new())),
+                    false => {
+                        Err(Failure::new(FailureCode::TimedOut, "a shard did not respond; check `quorate status`"))
+                    }
+                }
             };
-            responder.send(&handles, reply);
+            responder.send(&handles, accepted.await);
         });
         Ok(())
     }
@@ -358,7 +358,7 @@ impl ControlHandler {
             .ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can request a disk rollback check"))?;
         let request: EpochCheck = decode_control(&frame.body, "epoch check").map_err(bad_input)?;
         let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
-        self.submit(responder, command, |check_reply| Ok((Kind::EpochCheckReply, encode_control(&check_reply))));
+        self.submit(responder, command, |check_reply| Ok((Kind::EpochCheckReply, encode_control(&check_reply?))));
         Ok(())
     }
 
@@ -396,16 +396,10 @@ impl ControlHandler {
 
     /// Handles a `Rejoin` request, whose body has the sources of the sender if it is quarantined.
     fn handle_rejoin(&self, peer: &Peer, body: &[u8], responder: &mut Responder) -> Result<(), Failure> {
-        let Source { node, issued } =
-            Source::of(peer).ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can rejoin"))?;
-        let mut sources: Sources = decode_control(body, "rejoin sources").map_err(bad_input)?;
-        sources.insert(node, issued);
-        if !self.0.handles.cluster.quarantine().is_covered_by(&sources) {
-            let message = "this node has itself rejoined, and the members have not confirmed its sources yet";
-            return Err(Failure::new(FailureCode::Unreadable, message));
-        }
-        let command = |reply_tx| ControlCommand::Rejoin(node, reply_tx);
-        self.submit(responder, command, |reply| Ok((Kind::RejoinReply, reply.ok_or_else(Failure::uninitialized)?)));
+        let member = source_of(peer).ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can rejoin"))?;
+        let sources = decode_control(body, "rejoin sources").map_err(bad_input)?;
+        let command = |reply_tx| ControlCommand::AnswerRejoin(member, sources, reply_tx);
+        self.submit(responder, command, |reply| Ok((Kind::RejoinReply, encode_control(&reply?))));
         Ok(())
     }
 
@@ -419,11 +413,8 @@ impl ControlHandler {
     }
 
     /// Queues a change of the cluster metadata, and replies with the resulting metadata.
-    fn submit_change(
-        &self,
-        responder: &mut Responder,
-        command: impl FnOnce(oneshot::Sender<Result<(), Failure>>) -> ControlCommand,
-    ) {
+    fn submit_change(&self, responder: &mut Responder, change: MetadataChange) {
+        let command = |reply_tx| ControlCommand::Change(change, reply_tx);
         let handles = self.0.handles.clone();
         self.submit(responder, command, move |result| result.and_then(|()| metadata_reply(&handles)));
     }

@@ -127,7 +127,7 @@ async fn exchange_metadata(
     if cx.peers.links().get(&node).ok_or("the seed is not a member")?.is_up() {
         return Ok(());
     }
-    cx.cluster.quarantine().check(Some(node))?;
+    cx.cluster.snapshot().quarantine.check(Some(node))?;
     // The metadata of a clone would list the member at the clone's address.
     cx.accept_policy.authorizer.authorize_hello(client.peer().identity(), client.peer().hello(), seed)?;
     let reply = client.call(Kind::Metadata, ours.to_record().into(), HANDSHAKE_TIMEOUT).await?;

@@ -5,10 +5,7 @@
 //! peers and partitions of its node, so the pause between rounds grows with the cluster too. A scrape only reads the
 //! result of the latest round.
 //!
-//! The member that polls also passes the reports to its [`Healer`]. A member that is down can neither store nor audit
-//! a decision, so it polls only for itself, and the next member takes over.
-//!
-//! A node fetches only from members with lower IDs, so a result cannot circulate after its author has stopped.
+//! The result of each round also goes to the control thread, which decides on healing. [`PollPlan`] says who polls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use quorate_http::MemberQuery;
+use quorate_protocol::control::{PollOutcome, PollPlan};
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::ring::HealingInput;
 use quorate_protocol::types::NodeId;
@@ -27,36 +25,27 @@ use quorate_report::findings::{
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::MemberStatus;
 
-use super::healer::Healer;
+use crate::cluster::command::ControlCommand;
 use crate::cluster::context::ControlContext;
+use crate::peers::membership::Gossip;
 use crate::status::findings::{FindingCount, PAUSE_MIN, decode_reply, pause};
 use crate::status::handles::NodeHandles;
 use crate::status::member_queries;
 
-/// The number of members that a node asks for their result in one round. If they all fail, the node has none: polling
-/// instead would make every member poll every other.
-const SOURCES_MAX: usize = 3;
 /// The time after which a finding that persists is logged again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Refreshes and logs the findings until the node stops.
 pub(crate) async fn run(handles: Arc<NodeHandles>, cx: ControlContext) {
-    let mut healer = Healer::new(cx, handles.auditor.clone());
     let mut log = FindingLog::default();
-    healer.restart_wait(handles.local.clock.instant());
     loop {
-        let wake_at = Instant::now() + handles.cluster.view().map_or(PAUSE_MIN, |view| pause(&view));
-        tokio::time::sleep_until(wake_at.into()).await;
-        let was_suspended = wake_at.elapsed() > CONNECT_GRACE;
-        if was_suspended || is_cut_off(&handles) {
-            healer.restart_wait(handles.local.clock.instant());
-        }
-        let counts = match handles.cluster.view() {
-            Some(view) if is_connecting(&handles, &view) => None,
-            Some(view) => fetch_or_poll(&handles, &view, &mut healer).await,
+        tokio::time::sleep(handles.cluster.view().map_or(PAUSE_MIN, |view| pause(&view))).await;
+        let (counts, outcome) = match handles.cluster.view() {
+            Some(view) if is_connecting(&handles, &view) => (None, PollOutcome::Failed),
+            Some(view) => fetch_or_poll(&handles, &view).await,
             None => {
                 let own = [MemberStatus::of_reporter(handles.status(), handles.local.config.advertise.clone())];
-                Some(count(findings(&Observation::new(&own, &BTreeMap::new()))))
+                (Some(count(findings(&Observation::new(&own, &BTreeMap::new())))), PollOutcome::Failed)
             }
         };
         for FindingCount { first, count } in counts.iter().flat_map(|counts| log.select(counts, Instant::now())) {
@@ -64,7 +53,10 @@ pub(crate) async fn run(handles: Arc<NodeHandles>, cx: ControlContext) {
             let remedy = remedies.first().map(String::as_str);
             tracing::warn!(kind = kind.as_str(), severity = severity.as_str(), count, %effect, remedy, "{summary}");
         }
-        handles.findings.set(counts);
+        handles.findings.set(handles.local.id, counts, &outcome);
+        let down = handles.peers.gossip().into_iter().flat_map(Gossip::down_for).map(|(node, _)| node).collect();
+        // The rounds go on while the control thread waits for its disk, and it then decides nothing anyway.
+        drop(cx.commands.try_send(ControlCommand::Poll(down, outcome)));
     }
 }
 
@@ -75,45 +67,22 @@ fn is_connecting(handles: &NodeHandles, view: &View) -> bool {
         && handles.readiness.connecting_for(handles.local.clock.instant()) < CONNECT_GRACE
 }
 
-/// Returns whether this node is not a member yet, or does not reach half of the members.
-fn is_cut_off(handles: &NodeHandles) -> bool {
-    let Some((view, gossip)) = handles.cluster.view().zip(handles.peers.gossip()) else { return true };
-    let down = gossip.down_for();
-    2 * view.counted_members().filter(|node| down.iter().any(|(down, _)| down == node)).count()
-        >= view.counted_members().count()
-}
-
-async fn fetch_or_poll(handles: &Arc<NodeHandles>, view: &Arc<View>, healer: &mut Healer) -> Option<Vec<FindingCount>> {
-    let sources = sources(handles);
-    for node in &sources {
-        let reply = member_queries::send(handles, *node, MemberQuery::Findings).await;
-        match reply.and_then(|reply| decode_reply(&reply.body).map_err(|error| error.to_string())) {
-            Ok(counts) => {
-                healer.interrupt();
-                handles.findings.set_down(false);
-                return Some(counts);
-            }
-            Err(error) => tracing::debug!(member = %node, %error, "failed to fetch the findings"),
-        }
-    }
-    if sources.len() == SOURCES_MAX {
-        return None;
-    }
-    let (found, input) = poll(handles, view.clone()).await?;
-    if let Some(input) = input {
-        handles.findings.set_down(input.down_cause(handles.local.id).is_some());
-        healer.step(input).await;
-    }
-    Some(count(found))
-}
-
-/// Returns the first reachable members that precede this node.
-fn sources(handles: &NodeHandles) -> Vec<NodeId> {
+async fn fetch_or_poll(handles: &Arc<NodeHandles>, view: &Arc<View>) -> (Option<Vec<FindingCount>>, PollOutcome) {
     let is_alive =
         |node| handles.peers.gossip().and_then(|gossip| gossip.member_state(node)) == Some(MemberState::Alive);
     let links = handles.peers.links();
-    let usable = links.range(..handles.local.id).filter(|(node, link)| link.is_up() && is_alive(**node));
-    usable.map(|(node, _)| *node).take(SOURCES_MAX).collect()
+    let reachable = links.iter().filter(|(node, link)| link.is_up() && is_alive(**node)).map(|(node, _)| *node);
+    let plan = PollPlan::new(view.me, reachable);
+    for node in plan.sources {
+        let reply = member_queries::send(handles, node, MemberQuery::Findings).await;
+        match reply.and_then(|reply| decode_reply(&reply.body).map_err(|error| error.to_string())) {
+            Ok(counts) => return (Some(counts), PollOutcome::Delegated),
+            Err(error) => tracing::debug!(member = %node, %error, "failed to fetch the findings"),
+        }
+    }
+    let polled = if plan.may_poll { poll(handles, view.clone()).await } else { None };
+    let Some((found, input)) = polled else { return (None, PollOutcome::Failed) };
+    (Some(count(found)), input.map_or(PollOutcome::Failed, |input| PollOutcome::Polled(Box::new(input))))
 }
 
 async fn poll(handles: &NodeHandles, view: Arc<View>) -> Option<(Vec<Finding>, Option<HealingInput>)> {

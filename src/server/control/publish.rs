@@ -1,39 +1,39 @@
-//! Publication of the control thread's results to the other threads.
+//! Publication of a snapshot of the state machine to the other threads.
 
 use std::sync::Arc;
 
-use quorate_protocol::epoch::Verification;
-use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::view::View;
+use quorate_protocol::control::ControlSnapshot;
 
-use super::ControlPlane;
-use crate::cluster::context::ControlContext;
-use crate::state::inbox::ShardInput;
+use super::{ControlDriver, events};
+use crate::cluster::links::sync_member_links;
+use crate::cluster::revocation;
 
-impl ControlPlane {
-    /// Publishes new cluster metadata to all threads. The caller must have persisted it.
-    pub(super) fn set_metadata(&self, metadata: ClusterMetadata) {
-        // Older nodes must be disconnected before any thread can use a new format.
-        self.cluster.format_gate.set_formats(metadata.formats());
-        // The policy comes next, because administrators read the metadata to confirm that a revocation is in effect.
-        self.access.merge_policy(metadata.access());
-        self.quotas.set_quotas(metadata.access().quotas());
-        self.cluster.set_metadata(metadata);
+impl ControlDriver {
+    /// Replaces the published snapshot, and adapts the access checks, the links and the failure detector to it.
+    pub(super) fn publish(&self, snapshot: Arc<ControlSnapshot>) {
+        let cx = &self.cx;
+        let before = cx.cluster.snapshot();
+        let is_new = |metadata: &&Arc<_>| before.metadata.as_ref().is_none_or(|known| !Arc::ptr_eq(known, metadata));
+        let new_metadata = snapshot.metadata.as_ref().filter(is_new).cloned();
+        events::log_changes(&before, &snapshot);
+        if let Some(metadata) = &new_metadata {
+            // Older nodes must be disconnected before any thread can use a new format.
+            cx.cluster.format_gate.set_formats(metadata.formats());
+            // The policy comes next, because administrators read the metadata to confirm that it is in effect.
+            if before.metadata.as_ref().is_none_or(|known| known.access() != metadata.access()) {
+                revocation::enforce(metadata.access(), &cx.credentials);
+            }
+            cx.access.merge_policy(metadata.access());
+            self.quotas.set_quotas(metadata.access().quotas());
+        }
+        cx.access.set_status(snapshot.policy);
+        cx.cluster.set_snapshot(snapshot);
+        let Some((metadata, view)) = new_metadata.zip(cx.cluster.view()) else { return };
+        cx.accept_policy.authorizer.set_members(view.registry.clone());
+        // The first links follow the start of the shards.
+        if let Some(gossip) = cx.peers.gossip() {
+            gossip.update_metadata(&metadata);
+            sync_member_links(cx, &view);
+        }
     }
-
-    /// Applies `change` to this node's snapshot of the cluster's members, layout and settings, if it has one, and sends
-    /// the result to all shards.
-    pub(super) fn update_view(&self, change: impl FnOnce(&View) -> View) {
-        let Some(view) = self.cluster.view() else { return };
-        let next = Arc::new(change(&view));
-        self.cluster.set_view(next.clone());
-        self.inboxes.notify(|| ShardInput::View(next.clone()));
-    }
-}
-
-/// Records whether this node is known to hold every write that it acknowledged, and thus counts toward read
-/// quorums, and notifies all shards.
-pub(super) fn set_verification(cx: &ControlContext, verification: Verification) {
-    cx.cluster.set_verification(verification);
-    cx.inboxes.notify(|| ShardInput::Verification(verification));
 }

@@ -14,14 +14,14 @@ use quorate_frontend::{Backend, ClientIdentity, RetryPolicy, ShardClient};
 use quorate_model::jobs::JobOwners;
 use quorate_pki::Role;
 use quorate_protocol::merkle::Usage;
-use quorate_protocol::ring::{ClusterMetadata, Tables};
+use quorate_protocol::ring::Tables;
 use quorate_protocol::types::{TableName, TableOwner};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, UsageRequest};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::command::ControlCommand;
+use crate::cluster::command::{ControlCommand, MetadataChange};
 use crate::cluster::context::ControlContext;
 
 /// The number of partitions whose usage is requested concurrently.
@@ -46,12 +46,18 @@ pub(crate) async fn run(cx: ControlContext, backend: Arc<dyn Backend>) {
     }
 }
 
-/// Reserves the names that a change of settings has made due, and replies with the settings of all tables.
+/// Reserves the names that a change of settings has made due once it is applied, and replies with the settings of all tables.
 pub(super) async fn finish_change(
     cx: ControlContext,
     backend: Arc<dyn Backend>,
+    applied_rx: oneshot::Receiver<Result<(), Failure>>,
     reply_tx: oneshot::Sender<Result<Tables, Failure>>,
 ) {
+    match applied_rx.await {
+        Ok(Ok(())) => {}
+        Ok(Err(failure)) => return drop(reply_tx.send(Err(failure))),
+        Err(_) => return,
+    }
     // The user may just have dropped the similar table, to replace it with this one. An idle lock is a tombstone too.
     let is_used: IsUsed = |name, usage| usage.live_items > 0 || name.is_linearizable();
     if timeout(REPLY_DELAY_MAX, reserve(&cx, &backend, is_used)).await.is_err() {
@@ -61,7 +67,7 @@ pub(super) async fn finish_change(
 }
 
 async fn reserve(cx: &ControlContext, backend: &Arc<dyn Backend>, is_used: IsUsed) {
-    let (Some(view), Some(metadata)) = (cx.cluster.view(), cx.cluster.metadata()) else { return };
+    let Some(view) = cx.cluster.view() else { return };
     if !view.tables().needs_reservation() {
         return;
     }
@@ -70,10 +76,9 @@ async fn reserve(cx: &ControlContext, backend: &Arc<dyn Backend>, is_used: IsUse
         Err(error) => return tracing::debug!(%error, "failed to look for tables with similar names; will retry"),
     };
     let (reply_tx, reply_rx) = oneshot::channel();
-    let next = Box::new(ClusterMetadata::clone(&metadata).with_tables(change));
-    if cx.commands.send(ControlCommand::Metadata(next, Some(reply_tx))).await.is_ok() && reply_rx.await.is_ok() {
-        cx.peers.links().keys().for_each(|member| cx.peers.send_metadata(*member));
-    }
+    // Both steps fail only when the node stops.
+    drop(cx.commands.send(ControlCommand::Change(MetadataChange::Tables(change), reply_tx)).await);
+    drop(reply_rx.await);
 }
 
 /// Returns the change that reserves the similar names that no partition uses.

@@ -10,8 +10,7 @@ use quorate_pki::{ReloadableCredentials, RevocationSet};
 use quorate_protocol::wire::{decode_control, encode_control};
 use quorate_storage::{MetaError, Store};
 
-use super::ControlPlane;
-use super::epoch::persist_records;
+use super::{ControlDriver, outputs};
 use crate::error::NodeError;
 
 /// The key under which a node stores the serial numbers from its CRLs. It is part of the disk format.
@@ -27,13 +26,15 @@ pub(crate) fn load_serials(store: &Store, credentials: &ReloadableCredentials) -
     Ok(count)
 }
 
-impl ControlPlane {
+impl ControlDriver {
     /// Stores the CRL entries if a newly loaded file has added any.
     pub(crate) async fn persist_serials(&mut self) -> Result<(), MetaError> {
         let credentials = self.cx.credentials.current();
         let serials = credentials.revoked().serials();
         let Some(store) = self.store.as_ref().filter(|_| serials.len() > self.stored_serials) else { return Ok(()) };
-        persist_records(store, vec![(SERIALS_RECORD, encode_control(serials))]).await?;
+        let writer = store.meta_writer();
+        let records = vec![(SERIALS_RECORD, encode_control(serials))];
+        outputs::write(|| writer.put_records(records)).await?;
         self.stored_serials = serials.len();
         Ok(())
     }

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_frontend::PollCounter;
-use quorate_protocol::wire::{NodeComponent, NodeFault, NodeMoves};
+use quorate_protocol::wire::{CopyRole, NodeComponent, NodeFault, NodeMoves};
 use quorate_storage::chunk_dir_path;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
@@ -371,7 +371,7 @@ fn move_progress(sources: &HealthSources) -> u64 {
     sources.inboxes.cached_reports().for_each(|(_, report)| report.counters.transfer_received_items.hash(&mut hasher));
     for copy in moves.copies.iter().filter(|copy| copy.is_moving) {
         // A learner also grows by exchanges. Any other copy grows by the writes of clients.
-        (copy.partition, &copy.role, (copy.role == "learner").then_some(copy.bytes)).hash(&mut hasher);
+        (copy.partition, copy.role, (copy.role == CopyRole::Learner).then_some(copy.bytes)).hash(&mut hasher);
     }
     hasher.finish()
 }

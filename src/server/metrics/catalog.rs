@@ -13,6 +13,7 @@
 //! Names use base units (`_seconds`, `_bytes`), and ratios of counters are left to queries. Every label has a bounded
 //! set of values.
 
+use quorate_protocol::wire::CopyRole;
 use quorate_protocol::wire::NodeComponent;
 use quorate_shard::{CounterMetric, Counters};
 
@@ -22,7 +23,6 @@ use super::families::{
 };
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
-use crate::state::shard_report::role_name;
 
 /// The function that extracts a metric's value from a stats snapshot.
 #[derive(Debug, Clone, Copy)]
@@ -435,8 +435,9 @@ const METRICS: &[Metric] = &[
         &["role"],
         "Number of partitions being rebalanced, by this node's replica role.",
         |n, out| {
-            for role in ["owner", "joining", "learner", "leaving"] {
-                out.push(&[role], n.moves().filter(|movement| role_name(movement.role) == role).count() as f64);
+            for role in [CopyRole::Owner, CopyRole::Joining, CopyRole::Learner, CopyRole::Leaving] {
+                let moves = n.moves().filter(|movement| CopyRole::from(movement.role) == role);
+                out.push(&[role.as_str()], moves.count() as f64);
             }
         },
     ),

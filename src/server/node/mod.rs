@@ -13,6 +13,7 @@ use std::thread::JoinHandle;
 
 use quorate_config::ServerConfig;
 use quorate_config::server::SHARDS_MAX;
+use quorate_protocol::control::Bootstrap;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{ClusterSpec, CreateRequest, Failure, FailureCode, NodeState};
@@ -20,14 +21,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::fd_limits::{FdLimits, map_fd_exhaustion};
 use self::startup::OpenNode;
-use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::command::{COMMAND_QUEUE_MAX, ControlCommand};
 use crate::startup_phase::NodePhase;
 use crate::state::disk_space::map_disk_full;
 use crate::status::handles::NodeHandles;
 
 pub use self::startup::NodeOptions;
-pub use crate::error::{NodeError, StaleRemedy};
+pub use crate::error::NodeError;
 pub use crate::state::local::NodeMode;
 
 mod background;
@@ -106,7 +106,7 @@ impl Node {
     /// Makes the node an initial member of a new cluster, like an administrator's `Create` request.
     pub fn create(&self, spec: ClusterSpec) -> Result<NodeState, Failure> {
         let layout = Layout::initial(&spec.roster, spec.parameters);
-        let bootstrap = layout.map_err(Into::into).and_then(|layout| {
+        let bootstrap = layout.and_then(|layout| {
             Bootstrap::new(CreateRequest {
                 spec,
                 level: self.handles.local.build.format_level,
@@ -132,7 +132,7 @@ impl Node {
     fn merge_metadata(&self, metadata: ClusterMetadata) -> bool {
         let (reply_tx, reply_rx) = oneshot::channel();
         self.commands.blocking_send(ControlCommand::Metadata(Box::new(metadata), Some(reply_tx))).is_ok()
-            && reply_rx.blocking_recv().is_ok()
+            && reply_rx.blocking_recv().is_ok_and(|merged| merged.is_ok())
     }
 
     fn bootstrap(&self, bootstrap: Bootstrap) -> Result<NodeState, Failure> {
@@ -204,13 +204,13 @@ fn control_thread(
         }
         let result = async {
             let _health_check = background::start_health_check(&node.handles)?;
-            node.control.run(command_rx, stopped.clone(), &node.handles.health.control_turns).await
+            node.driver.run(command_rx, stopped.clone(), &node.handles.health.control_turns).await
         }
         .await;
         // The health check has ended, so systemd's stop timeout must also limit a shutdown that the node began itself.
         // A node that is about to start again must not start that timeout.
         if !*stopped.borrow() && !matches!(result, Err(NodeError::WrittenOff)) {
-            node.control.phase_reporter.enter(NodePhase::Stopping);
+            node.driver.phase_reporter.enter(NodePhase::Stopping);
         }
         let closed = node.shutdown().await;
         result.and(closed).map_err(map_error)

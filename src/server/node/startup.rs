@@ -10,11 +10,9 @@ use quorate_frontend::{spawn_permanent, spawn_transient};
 use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
-use quorate_protocol::purge::DiskOrigin;
-use quorate_protocol::ring::AddressAnnouncer;
-use quorate_protocol::types::Instant;
-use quorate_protocol::wire::{ClusterSpec, decode_control};
-use quorate_storage::{Store, StoreOptions};
+use quorate_protocol::control::{Control, ControlConfig, Hooks};
+use quorate_protocol::epoch::DiskStatus;
+use quorate_storage::{BootInfo, Store, StoreOptions};
 use quorate_transport::{BindError, ConnectionPurpose, NodeSecret, TransportStats, bind, server_config};
 use tokio::sync::mpsc;
 
@@ -23,13 +21,14 @@ use crate::api::thread::HttpThread;
 use crate::audit::{self, Action, AuditOutcome};
 use crate::certificates::reload::CertReloader;
 use crate::clock::Clock;
-use crate::cluster::bootstrap::{self, Bootstrap};
 use crate::cluster::command::ControlCommand;
 use crate::cluster::context::ControlContext;
 use crate::cluster::revocation;
 use crate::cluster::rpc::ControlPort;
-use crate::control::access_policy::PolicyFetches;
-use crate::control::{ControlPlane, epoch};
+use crate::control::ControlDriver;
+use crate::control::outputs::load_records;
+use crate::control::revocation::load_serials;
+use crate::control::shards::Shards;
 use crate::error::NodeError;
 use crate::limits::control_rate::RateLimiter;
 use crate::limits::rejection_log::RejectionLog;
@@ -87,10 +86,7 @@ fn accept_policy(handles: &NodeHandles, stats: Arc<TransportStats>) -> AcceptPol
 /// A node whose store is open, with the threads and listeners that its shutdown must stop.
 pub(super) struct OpenNode {
     pub(super) handles: Arc<NodeHandles>,
-    pub(super) control: ControlPlane,
-    /// Whether this process found the data directory as the previous process left it, or replaced by a copy. It is used
-    /// to start the `PurgeTracker` on a node that is already a cluster member.
-    disk_origin: DiskOrigin,
+    pub(super) driver: ControlDriver,
     http: Option<HttpThread>,
     /// The task that accepts connections on the control port.
     accepting: Option<tokio::task::JoinHandle<()>>,
@@ -123,129 +119,59 @@ impl OpenNode {
         let mut store = open_store(&mut config, fd_limits, derived_shards, accept_loss, build)?;
         let cluster = credentials.cluster();
         let boot = store.start_boot(node, cluster, entropy::disk_id())?;
-        let clock = Clock::start();
-        let disk_epoch = entropy::seed_u64();
-        let epochs = epoch::open((&store, boot), (clock.instant(), disk_epoch), accept_loss)?;
-        let secret = reset_secret(&store)?;
-        let spec = load_spec(&store)?;
-        let feed_closed_at =
-            store.meta().record(crate::control::metadata::FEED_CLOSED_RECORD)?.map(|_| clock.instant());
-        // No listener may start with credentials that lack a stored revocation.
-        let stored_serials = crate::control::revocation::load_serials(&store, &current)?;
-        if let Some(spec) = &spec {
-            let metadata = Bootstrap::load(&store, spec, build.format_level)?.metadata;
-            revocation::enforce(metadata.access(), &current);
-        }
         let local = LocalNode {
             id: node,
             cluster,
             generation: boot.generation,
             disk: boot.disk,
-            disk_epoch,
+            disk_epoch: entropy::seed_u64(),
             build,
             config,
             mode,
             derived_shards,
-            clock,
+            clock: Clock::start(),
         };
-        let handles = Arc::new(NodeHandles::new(local, current.clone(), store.stats(), store.compaction()));
-        handles.disks.poll_disk_space();
-        handles.disks.poll_chunk_space();
-        let stats = Arc::new(TransportStats::default());
-        phase_reporter.enter(NodePhase::OpeningPorts);
-        let accepting = quic_server_config(&current.current())?;
-        let accepting = server_config(accepting, ConnectionPurpose::Control);
-        let endpoint = bind(handles.local.config.listen, Some(accepting), Some(&secret))?;
-        let shards = start_shard_threads(&handles, &secret, &stats)?;
-        let accept_policy = accept_policy(&handles, stats);
-        spawn_transient(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
-        let cx = ControlContext {
-            local: handles.local.clone(),
-            cluster: handles.cluster.clone(),
-            inboxes: handles.inboxes.clone(),
-            peers: handles.peers.clone(),
-            access: handles.access.clone(),
-            endpoint,
-            credentials: current,
-            accept_policy,
-            data_handler: Arc::default(),
-            commands,
-        };
-        let control = ControlPlane {
-            announcer: AddressAnnouncer::new(node, handles.local.config.advertise.clone()),
-            local: handles.local.clone(),
-            cluster: handles.cluster.clone(),
-            inboxes: handles.inboxes.clone(),
-            peers: handles.peers.clone(),
-            disks: handles.disks.clone(),
-            limits: handles.limits.clone(),
-            access: handles.access.clone(),
-            quotas: handles.quotas.clone(),
-            auditor: handles.auditor.clone(),
-            readiness: handles.readiness.clone(),
-            backend: handles.backend.clone(),
-            cx,
-            store: Some(store),
-            shards,
-            epochs,
-            purge: None,
-            accept_loss,
-            unclean_start: !boot.clean,
-            spec,
-            policy_fetches: PolicyFetches::new(),
-            stored_serials,
-            phase_reporter,
-            leave_checked_at: Instant::default(),
-            feed_closed_at,
-            leave_acknowledged: false,
-        };
-        let disk_origin = if boot.moved { DiskOrigin::Replaced } else { DiskOrigin::Resumed };
-        Ok((Self { handles, control, disk_origin, http: None, accepting: None, fd_limits }, reloader))
+        let parts = NodeParts { local, credentials: current, boot, accept_loss, phase_reporter, commands };
+        match assemble(&store, parts) {
+            Ok((handles, driver)) => {
+                let driver = ControlDriver { store: Some(store), ..driver };
+                Ok((Self { handles, driver, http: None, accepting: None, fd_limits }, reloader))
+            }
+            Err(error) => {
+                // The next process would otherwise mistake a busy port after a reboot for a power loss.
+                if let Err(error) = store.close() {
+                    tracing::warn!(%error, "failed to close the store");
+                }
+                Err(error)
+            }
+        }
     }
 
     /// Starts the listeners and the background tasks and, if the node is already a member, activates its shards.
     pub(super) async fn start(&mut self, reloader: CertReloader) -> Result<(), NodeError> {
-        if self.control.accept_loss {
+        if self.driver.shards.accept_loss {
             self.handles
                 .auditor
                 .record_local(Action::new("node.accept_loss", &self.handles.local.config.name), AuditOutcome::Ok);
         }
-        if let (Some(spec), Some(store)) = (&self.control.spec, &self.control.store) {
-            self.handles.access.suspend();
-            let metadata = Bootstrap::load(store, spec, self.handles.local.build.format_level)?.metadata;
-            self.control.start_purge(self.disk_origin, &metadata).await?;
-        }
-        // This erases the evidence that the directory was restored, so both trackers must have stored their records.
-        let store = self.control.store.as_mut().expect("the store is open before the shards start");
+        self.driver.execute_outputs().await?;
+        // This erases the evidence that the directory was restored, which the outputs have just recorded.
+        let store = self.driver.store.as_mut().expect("the store is open before the shards start");
         store.finish_boot()?;
         store.watch_files(self.fd_limits.held_files())?;
         let default_principal =
             self.handles.local.mode.is_development().then(|| Role::Client(super::dev::PRINCIPAL.into()));
         let (http, front_ends) =
-            HttpThread::start(&self.handles, &self.control.cx, default_principal, self.fd_limits.connections)?;
+            HttpThread::start(&self.handles, &self.driver.cx, default_principal, self.fd_limits.connections)?;
         self.http = Some(http);
-        let background = Background::new(self.handles.clone(), self.control.cx.clone(), front_ends);
+        let background = Background::new(self.handles.clone(), self.driver.cx.clone(), front_ends);
         background.start(reloader);
-        match self.control.spec.clone() {
-            None => self.control.phase_reporter.enter(NodePhase::without_cluster(&self.handles.local.config)),
-            Some(spec) => {
-                let store = self.control.store.as_ref().expect("the store is open before the shards start");
-                let mut bootstrap = Bootstrap::load(store, &spec, self.handles.local.build.format_level)?;
-                self.control.join(bootstrap.metadata.registry(), false).await?;
-                if self.control.accept_loss && !bootstrap.sources.is_empty() {
-                    bootstrap.sources.clear();
-                    self.control.set_sources(bootstrap.sources.clone()).await?;
-                }
-                if let Some(removal) = bootstrap.metadata.registry().removal(self.handles.local.id) {
-                    return Err(NodeError::Removed { by: removal.by.clone(), metadata: Box::new(bootstrap.metadata) });
-                }
-                self.control
-                    .become_member(bootstrap)
-                    .await
-                    .map_err(|failure| NodeError::JoinFailed(failure.message))?;
-            }
+        if self.driver.control.spec().is_none() {
+            self.driver.phase_reporter.enter(NodePhase::without_cluster(&self.handles.local.config));
         }
-        let cx = self.control.cx.clone();
+        self.driver.control.start(self.handles.local.clock.now());
+        self.driver.execute_outputs().await?;
+        let cx = self.driver.cx.clone();
         let acceptor = Acceptor::new(cx.endpoint.clone(), ConnectionPurpose::Control, cx.accept_policy.clone());
         let port = ControlPort { cx, handles: self.handles.clone(), rate_limiter: RateLimiter::default() };
         self.accepting = Some(spawn_permanent(acceptor.run(port)));
@@ -259,17 +185,17 @@ impl OpenNode {
             http.shutdown().await;
         }
         audit::writer::flush(&self.handles.auditor).await;
-        let persisted = self.control.persist_serials().await;
+        let persisted = self.driver.persist_serials().await;
         self.handles.inboxes.notify(|| ShardInput::Stop(STOP_TIMEOUT));
-        let shards = std::mem::take(&mut self.control.shards);
+        let shards = std::mem::take(&mut self.driver.shards.threads);
         let exits = tokio::task::spawn_blocking(|| shards.into_iter().map(ShardThread::join).collect::<Vec<_>>());
         let exits = exits.await.map_err(|_| NodeError::Panicked)?;
         self.handles.peers.take_links().values().for_each(quorate_transport::Link::stop);
         if let Some(accepting) = self.accepting.take() {
             accepting.abort();
         }
-        self.control.cx.endpoint.close(0_u32.into(), b"node shutting down");
-        let drained = tokio::time::timeout(Duration::from_millis(200), self.control.cx.endpoint.wait_idle()).await;
+        self.driver.cx.endpoint.close(0_u32.into(), b"node shutting down");
+        let drained = tokio::time::timeout(Duration::from_millis(200), self.driver.cx.endpoint.wait_idle()).await;
         tracing::trace!(complete = drained.is_ok(), "control endpoint closed");
         for exit in exits {
             match exit {
@@ -278,14 +204,81 @@ impl OpenNode {
                 ShardExit::Panicked => return Err(NodeError::ShardPanicked),
             }
         }
-        if let Some(store) = self.control.store.take() {
-            if self.control.leave_acknowledged {
+        if let Some(store) = self.driver.store.take() {
+            if self.driver.has_left {
                 store.drop_feed()?;
             }
             store.close()?;
         }
         Ok(persisted?)
     }
+}
+
+/// The results of a node's start up to the boot of its store.
+struct NodeParts {
+    local: LocalNode,
+    credentials: ReloadableCredentials,
+    boot: BootInfo,
+    accept_loss: bool,
+    phase_reporter: PhaseReporter,
+    commands: mpsc::Sender<ControlCommand>,
+}
+
+/// Creates the state machine and the handles, binds the UDP ports and spawns the shard threads. The driver lacks the
+/// store.
+fn assemble(store: &Store, parts: NodeParts) -> Result<(Arc<NodeHandles>, ControlDriver), NodeError> {
+    let NodeParts { local, credentials: current, boot, accept_loss, phase_reporter, commands } = parts;
+    let secret = reset_secret(store)?;
+    let control = Control::new(local.clock.now(), control_config(&local, boot, accept_loss), &load_records(store)?)?;
+    // No listener may start with credentials that lack a stored revocation.
+    let stored_serials = load_serials(store, &current)?;
+    if let Some(metadata) = control.metadata() {
+        revocation::enforce(metadata.access(), &current);
+    }
+    let handles = Arc::new(NodeHandles::new(local, current.clone(), store.stats(), store.compaction()));
+    handles.disks.poll_disk_space();
+    handles.disks.poll_chunk_space();
+    let stats = Arc::new(TransportStats::default());
+    phase_reporter.enter(NodePhase::OpeningPorts);
+    let accepting = quic_server_config(&current.current())?;
+    let accepting = server_config(accepting, ConnectionPurpose::Control);
+    let endpoint = bind(handles.local.config.listen, Some(accepting), Some(&secret))?;
+    let threads = start_shard_threads(&handles, &secret, &stats)?;
+    let accept_policy = accept_policy(&handles, stats);
+    spawn_transient(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
+    let cx = ControlContext {
+        local: handles.local.clone(),
+        cluster: handles.cluster.clone(),
+        inboxes: handles.inboxes.clone(),
+        peers: handles.peers.clone(),
+        access: handles.access.clone(),
+        endpoint,
+        credentials: current,
+        accept_policy,
+        data_handler: Arc::default(),
+        commands,
+    };
+    let shards = Shards {
+        threads,
+        limits: handles.limits.clone(),
+        disks: handles.disks.clone(),
+        readiness: handles.readiness.clone(),
+        accept_loss,
+        unclean_start: !boot.clean,
+    };
+    let driver = ControlDriver {
+        control,
+        cx,
+        store: None,
+        shards,
+        quotas: handles.quotas.clone(),
+        auditor: handles.auditor.clone(),
+        backend: handles.backend.clone(),
+        phase_reporter,
+        stored_serials,
+        has_left: false,
+    };
+    Ok((handles, driver))
 }
 
 /// Spawns the shard threads, and waits until each has bound its port.
@@ -381,9 +374,24 @@ fn open_store(
     Ok(store)
 }
 
-fn load_spec(store: &Store) -> Result<Option<ClusterSpec>, NodeError> {
-    let spec = store.meta().record(bootstrap::SPEC_RECORD)?.map(|record| decode_control(&record, "cluster spec"));
-    spec.transpose().map_err(|error| NodeError::InvalidMetadata(error.to_string()))
+fn control_config(local: &LocalNode, boot: BootInfo, accept_loss: bool) -> ControlConfig {
+    let disk = DiskStatus {
+        process: local.disk_epoch,
+        clean_shutdown: boot.clean,
+        same_kernel_boot: boot.same_kernel_boot,
+        fsync_failed: boot.unsynced,
+        moved: boot.moved,
+        durability: boot.previous_durability,
+        accept_loss,
+    };
+    ControlConfig {
+        me: local.id,
+        cluster: local.cluster,
+        advertise: local.config.advertise.clone(),
+        supported_level: local.build.format_level,
+        disk,
+        hooks: Hooks::default(),
+    }
 }
 
 fn reset_secret(store: &Store) -> Result<NodeSecret, NodeError> {

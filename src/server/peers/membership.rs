@@ -24,10 +24,8 @@ impl Gossip {
         let config = MembershipConfig::default();
         let seed = crate::entropy::random();
         let now = clock.now().instant;
-        let mut membership = Membership::new(config, me, generation, member_ids(metadata), seed, now);
-        let (roster, layout) = metadata.digests();
-        membership.set_digests(roster, layout);
-        membership.set_counted_members(metadata.registry().counted_members(metadata.layout()).count());
+        let mut membership = Membership::new(config, me, generation, MemberIds::of(metadata), seed, now);
+        membership.set_metadata(now, metadata);
         let membership = Mutex::new(membership);
         Self(Arc::new(GossipInner { clock, membership, down_since: Mutex::default(), notify: Notify::new() }))
     }
@@ -35,15 +33,7 @@ impl Gossip {
     /// Updates the failure detector's member list and metadata digests after a cluster change.
     pub(crate) fn update_metadata(&self, metadata: &ClusterMetadata) {
         let now = self.0.clock.now().instant;
-        let (roster, layout) = metadata.digests();
-        let mut membership = self.lock();
-        let members = member_ids(metadata);
-        if membership.members().map(|(node, _)| node).ne(members.ids().iter().copied()) {
-            membership.set_roster(now, members);
-        }
-        membership.set_digests(roster, layout);
-        membership.set_counted_members(metadata.registry().counted_members(metadata.layout()).count());
-        drop(membership);
+        self.lock().set_metadata(now, metadata);
         self.0.notify.notify_one();
     }
 
@@ -157,10 +147,6 @@ struct GossipInner {
     down_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// Wakes the gossip task after an input, which may have produced output or an earlier deadline.
     notify: Notify,
-}
-
-fn member_ids(metadata: &ClusterMetadata) -> MemberIds {
-    MemberIds::new(metadata.roster().members().iter().map(|member| member.id))
 }
 
 /// Returns the name of a member state for status output.

@@ -15,9 +15,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_protocol::control::ControlMessage;
 use quorate_protocol::types::{NodeId, WallTime};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Frame, Header, Hello, Kind};
+use quorate_protocol::wire::{Frame, Header, Hello, Kind, encode_control};
 use quorate_shard::LinkMesh;
 use quorate_transport::{Link, Peer, StreamClass};
 use tokio::sync::SetOnce;
@@ -98,7 +99,7 @@ impl Peers {
             shard_ports: (0..self.local.config.shard_count()).map(port).collect(),
             hash_seed: parameters.map(|parameters| parameters.hash_seed),
             parameters,
-            rejoin_sources: self.cluster.quarantine().sources().into_keys().collect(),
+            rejoin_sources: self.cluster.snapshot().quarantine.sources().keys().copied().collect(),
         }
     }
 
@@ -152,8 +153,24 @@ impl Peers {
 
     /// Sends this node's cluster metadata to a member, which replies with its own.
     pub(crate) fn send_metadata(&self, member: NodeId) {
-        let record = self.cluster.metadata().map_or_default(|metadata| metadata.to_record().into());
-        self.send_request(member, (Kind::Metadata, 4), record);
+        if let Some(metadata) = self.cluster.metadata() {
+            self.send(member, &ControlMessage::Metadata(metadata));
+        }
+    }
+
+    /// Sends a message to a member, or drops it if the control link is down.
+    pub(crate) fn send(&self, member: NodeId, message: &ControlMessage) {
+        match message {
+            ControlMessage::PurgeGossip(gossip) => {
+                self.send_request(member, (Kind::PurgeGossip, 0), encode_control(gossip))
+            }
+            ControlMessage::EpochCheck(check) => {
+                self.send_request(member, (Kind::EpochCheck, 1), encode_control(check))
+            }
+            ControlMessage::Metadata(metadata) => {
+                self.send_request(member, (Kind::Metadata, 4), metadata.to_record().into())
+            }
+        }
     }
 
     /// Sends a frame on the gossip connection to a member, or drops the frame if the connection is down. The caller

@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_frontend::ShardReply;
+use quorate_protocol::control::ShardUpdate;
 use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
@@ -297,7 +298,8 @@ impl<'db> ShardDriver<'db> {
             turns: self.turns,
             client_requests: self.reporter.client_requests,
             item_cache: self.storage.item_cache_stats(),
-            unverified: self.shard.is_unverified(),
+            control: self.shard.control_report(now),
+            copies: self.shard.copies(),
             unverified_partitions: self.shard.unverified_partitions().collect(),
             partitions_without_vote: self.shard.partitions_without_vote(),
             has_unchecked_copies: self.shard.has_unchecked_copies(),
@@ -314,9 +316,7 @@ impl<'db> ShardDriver<'db> {
             oldest_scrub: self.shard.oldest_scrub_age(now),
             pins: self.shard.pin_stats(),
             moves: self.shard.moves(),
-            has_left: self.shard.has_left(),
             feed: self.shard.feed_stats(now),
-            has_feed_readers: self.shard.has_feed_readers(now),
         }
     }
 
@@ -425,14 +425,12 @@ impl<'db> ShardDriver<'db> {
             ShardInput::PeerConnected(peer) => self.links.on_inbound_certificate(&peer),
             ShardInput::DiskLevel(level, space) => self.shard.set_disk_level(level, space),
             ShardInput::ChunkDiskLevel(level, space) => self.shard.set_chunk_dir_level(level, space),
-            ShardInput::Verification(verification) => self.shard.set_verification(now, verification),
-            ShardInput::AcceptLoss => self.shard.accept_majority_loss(),
-            ShardInput::CloseFeed => self.shard.close_feed(now, &mut self.storage),
-            ShardInput::PurgeState(state) => self.shard.set_purge_state(now, state, &mut self.storage),
             ShardInput::ClockSamples(samples) => self.shard.set_clock_samples(samples),
-            ShardInput::View(view) => {
-                self.links.update_view(&view);
-                self.shard.set_view(now, view, &mut self.storage);
+            ShardInput::Update(update) => {
+                if let ShardUpdate::View(view) = &update {
+                    self.links.update_view(view);
+                }
+                self.shard.handle_update(now, update, &mut self.storage);
             }
             ShardInput::Report(reply_tx) => {
                 // The requester may have timed out.

@@ -221,7 +221,7 @@ impl LinkOwner for ShardLink {
     }
 
     fn authorize(&self, remote: &Peer) -> Result<(), String> {
-        self.cx.cluster.quarantine().check(remote.node())?;
+        self.cx.cluster.snapshot().quarantine.check(remote.node())?;
         self.cx.cluster.format_gate.admit(remote, ConnectionPurpose::Data).map_err(|mismatch| mismatch.to_string())
     }
 

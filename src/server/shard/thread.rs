@@ -218,7 +218,7 @@ impl SessionHandler for ShardSessionHandler {
     /// queued for the shard.
     async fn serve(self, session: Session) -> SessionError {
         if let Err(error) =
-            self.handles.cluster.quarantine().check(session.peer().node()).map_err(SessionError::Unauthorized)
+            self.handles.cluster.snapshot().quarantine.check(session.peer().node()).map_err(SessionError::Unauthorized)
         {
             session.peer().close(quorate_transport::CloseCode::Unauthorized, &error.to_string());
             return error;

@@ -1,59 +1,50 @@
 //! The state of the cluster, as the control thread publishes it to the other threads.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
+use quorate_protocol::control::ControlSnapshot;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, PurgeSummary};
+use quorate_protocol::wire::Failure;
 
 use super::format_gate::FormatGate;
-use super::quarantine::Quarantine;
 
 /// The published state of the cluster. Only the control thread changes it.
 #[derive(Debug)]
 pub(crate) struct ClusterState {
-    view: RwLock<Option<Arc<View>>>,
+    snapshot: RwLock<Arc<ControlSnapshot>>,
     /// A copy of the view's field, which the front ends read without a lock.
     value_bytes_max: AtomicUsize,
-    /// The full cluster metadata from which `view` is derived.
-    metadata: RwLock<Option<Arc<ClusterMetadata>>>,
-    verification: Mutex<Verification>,
-    purge: Mutex<Option<PurgeSummary>>,
-    /// The check of other nodes against the sources of a rejoin.
-    quarantine: Quarantine,
     /// The check of sessions against the format levels.
     pub(crate) format_gate: FormatGate,
-    /// The number of times that this process has advanced the progress counter stored in its data directory. Peers
-    /// remember that counter in order to detect a rollback of the directory.
-    pub(crate) disk_epoch_updates: AtomicU32,
-    /// The number of other members whose access policy this node has merged, counted until it is synchronized.
-    pub(crate) merged_policies: AtomicUsize,
 }
 
 impl Default for ClusterState {
     fn default() -> Self {
-        Self {
-            view: RwLock::new(None),
-            value_bytes_max: AtomicUsize::new(VALUE_BYTES_MAX_DEFAULT),
-            metadata: RwLock::new(None),
-            verification: Mutex::new(Verification::Verified),
-            purge: Mutex::default(),
-            quarantine: Quarantine::default(),
-            format_gate: FormatGate::default(),
-            disk_epoch_updates: AtomicU32::new(0),
-            merged_policies: AtomicUsize::new(0),
-        }
+        let value_bytes_max = AtomicUsize::new(VALUE_BYTES_MAX_DEFAULT);
+        Self { snapshot: RwLock::default(), value_bytes_max, format_gate: FormatGate::default() }
     }
 }
 
 impl ClusterState {
+    pub(crate) fn snapshot(&self) -> Arc<ControlSnapshot> {
+        self.snapshot.read().clone()
+    }
+
+    pub(crate) fn set_snapshot(&self, snapshot: Arc<ControlSnapshot>) {
+        if let Some(view) = &snapshot.view {
+            self.value_bytes_max.store(view.value_bytes_max, Ordering::Relaxed);
+        }
+        *self.snapshot.write() = snapshot;
+    }
+
     /// Returns this node's view of the cluster, or `None` if it has not joined one yet.
     pub(crate) fn view(&self) -> Option<Arc<View>> {
-        self.view.read().clone()
+        self.snapshot.read().view.clone()
     }
 
     /// Returns the view, or the failure for a request to a node without a cluster.
@@ -72,40 +63,15 @@ impl ClusterState {
 
     /// Returns the cluster metadata, or `None` if this node has not joined a cluster yet.
     pub(crate) fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
-        self.metadata.read().clone()
+        self.snapshot.read().metadata.clone()
     }
 
     pub(crate) fn verification(&self) -> Verification {
-        *self.verification.lock()
-    }
-
-    pub(crate) fn purge_summary(&self) -> Option<PurgeSummary> {
-        self.purge.lock().clone()
+        self.snapshot.read().verification
     }
 
     /// Returns whether the node has learned the cluster's current purge epoch. Until then, its shards reject requests.
     pub(crate) fn is_admitted(&self) -> bool {
-        self.purge.lock().as_ref().is_some_and(|summary| summary.admitted)
-    }
-
-    pub(crate) const fn quarantine(&self) -> &Quarantine {
-        &self.quarantine
-    }
-
-    pub(crate) fn set_view(&self, view: Arc<View>) {
-        self.value_bytes_max.store(view.value_bytes_max, Ordering::Relaxed);
-        *self.view.write() = Some(view);
-    }
-
-    pub(crate) fn set_metadata(&self, metadata: ClusterMetadata) {
-        *self.metadata.write() = Some(Arc::new(metadata));
-    }
-
-    pub(crate) fn set_verification(&self, verification: Verification) {
-        *self.verification.lock() = verification;
-    }
-
-    pub(crate) fn set_purge_summary(&self, summary: PurgeSummary) {
-        *self.purge.lock() = Some(summary);
+        self.snapshot.read().is_admitted()
     }
 }

@@ -8,13 +8,12 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_frontend::ClientIdentity;
 use quorate_frontend::ShardReply;
-use quorate_protocol::epoch::Verification;
+use quorate_protocol::control::ShardUpdate;
 use quorate_protocol::latency::LinkEvent;
 use quorate_protocol::membership::ClockSkew;
-use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
-use quorate_protocol::view::{PeerIndex, View};
+use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Body as _, Failure, Frame, ProcessId, Reply, Request};
 use quorate_shard::{DiskLevel, DiskSpace, LinkMesh};
 use quorate_storage::ReadCompletion;
@@ -95,18 +94,10 @@ pub(crate) enum ShardInput {
     DiskLevel(DiskLevel, DiskSpace),
     /// A new measurement of the chunk directory.
     ChunkDiskLevel(DiskLevel, DiskSpace),
-    /// The state of this node's disk, which decides whether the node counts toward read quorums.
-    Verification(Verification),
-    /// An administrator accepts the majority losses and lost items that the shard has detected.
-    AcceptLoss,
-    /// The node has handed over all data and is committed to its removal, so the feed log gets no more rows.
-    CloseFeed,
-    /// The node's purge state, or `None` if the shard must take no part in replication.
-    PurgeState(Option<PurgeState>),
+    /// An update from the control thread.
+    Update(ShardUpdate),
     /// This node's samples of the other members' wall clocks.
     ClockSamples(Arc<ClockSkew>),
-    /// A new view of the cluster's members, layout and settings.
-    View(Arc<View>),
     /// A request for a current status report.
     Report(oneshot::Sender<ShardReport>),
     /// A request to shut down, allowing this much time for requests in flight.
@@ -280,14 +271,10 @@ fn input_bytes(input: &ShardInput) -> usize {
         | ShardInput::Completed(_)
         | ShardInput::Durable(_)
         | ShardInput::Failed(_)
-        | ShardInput::Verification(_)
-        | ShardInput::AcceptLoss
-        | ShardInput::CloseFeed
-        | ShardInput::PurgeState(_)
+        | ShardInput::Update(_)
         | ShardInput::DiskLevel(..)
         | ShardInput::ChunkDiskLevel(..)
         | ShardInput::ClockSamples(_)
-        | ShardInput::View(_)
         | ShardInput::Report(_)
         | ShardInput::PeerConnected(_)
         | ShardInput::Stop(_) => 0,

@@ -3,8 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `local` | `LocalNode`: the identity, configuration and clock of this node |
-//! | `cluster` | `ClusterState`: the view, metadata, verification, purge state and quarantine |
-//! | `quarantine` | Isolation of a rejoined node from the members that have not confirmed its sources |
+//! | `cluster` | `ClusterState`: the latest snapshot of the control thread |
 //! | `format_gate` | Refusal of the sessions that the format level rules out |
 //! | `inboxes`, `inbox` | `ShardInboxes`: the input queue of each shard, drained once per turn |
 //! | `shard_report` | The status of a shard, on request or from a cache |
@@ -17,5 +16,4 @@ pub(crate) mod format_gate;
 pub(crate) mod inbox;
 pub(crate) mod inboxes;
 pub(crate) mod local;
-pub(crate) mod quarantine;
 pub(crate) mod shard_report;

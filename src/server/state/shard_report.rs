@@ -8,13 +8,15 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_protocol::control::ControlReport;
 use quorate_protocol::latency::LinkStats;
 use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::replica::ItemKey;
-use quorate_protocol::ring::ReplicaRole;
 use quorate_protocol::types::{BatchSizes, Histogram, Instant, PartitionId, Seconds};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{OperationCounts, ReplicaHealth, RequestCounts, ShardStatsReply, buckets_of};
+use quorate_protocol::wire::{
+    OperationCounts, PartitionCopy, ReplicaHealth, RequestCounts, ShardStatsReply, buckets_of,
+};
 use quorate_shard::{Counters, FeedStats, MoveStatus, PinStats, RequestStats, VerbStats};
 use quorate_storage::ItemCacheStats;
 
@@ -24,7 +26,6 @@ pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 /// A snapshot of one shard's status and statistics.
 #[derive(Debug, Clone)]
 #[cfg_attr(test, derive(Default))]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct ShardReport {
     /// The time at which the report was created.
     pub(crate) at: Instant,
@@ -42,9 +43,10 @@ pub(crate) struct ShardReport {
     pub(crate) turns: TurnStats,
     /// Statistics of the shard's item cache.
     pub(crate) item_cache: ItemCacheStats,
-    /// Whether any of the shard's partitions may lack acknowledged writes and therefore does not count toward read
-    /// quorums.
-    pub(crate) unverified: bool,
+    /// The facts from which the control thread decides.
+    pub(crate) control: ControlReport,
+    /// The partitions that the shard stores or moves, without their sizes.
+    pub(crate) copies: Vec<PartitionCopy>,
     /// The partitions whose copies may lack acknowledged writes.
     pub(crate) unverified_partitions: Vec<PartitionId>,
     /// The number of partitions in which the shard does not vote on linearizable items.
@@ -74,12 +76,8 @@ pub(crate) struct ShardReport {
     pub(crate) pins: PinStats,
     /// The partitions that are being rebalanced.
     pub(crate) moves: Vec<MoveStatus>,
-    /// Whether the node is leaving the cluster and this shard has handed over all its data.
-    pub(crate) has_left: bool,
     /// The state of the feed log when the report was created.
     pub(crate) feed: FeedStats,
-    /// Whether a watch is reading the feed log, and has not been told that it is closed.
-    pub(crate) has_feed_readers: bool,
 }
 
 impl ShardReport {
@@ -149,15 +147,4 @@ pub(crate) struct TurnStats {
     pub(crate) times: Histogram<Seconds>,
     pub(crate) queued: Histogram<BatchSizes>,
     pub(crate) commit_times: Histogram<Seconds>,
-}
-
-/// Returns the name of a replica role for status output and metric labels.
-pub(crate) const fn role_name(role: ReplicaRole) -> &'static str {
-    match role {
-        ReplicaRole::Owner => "owner",
-        ReplicaRole::Joining => "joining",
-        ReplicaRole::Learner => "learner",
-        ReplicaRole::Leaving => "leaving",
-        ReplicaRole::NotOwner => "not_owner",
-    }
 }

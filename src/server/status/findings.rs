@@ -1,10 +1,11 @@
 //! The result of the latest round of findings, which `control::findings` refreshes.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_protocol::control::{PollOutcome, Poller};
+use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, FailureCode, WireError, decode_control, encode_control};
 use quorate_report::findings::{Finding, FindingKind};
@@ -29,8 +30,7 @@ pub(crate) struct FindingCount {
 #[derive(Debug, Default)]
 pub(crate) struct FindingsCache {
     counts: Mutex<Option<Vec<FindingCount>>>,
-    /// Whether this node has polled, and found itself down.
-    is_down: AtomicBool,
+    poller: Mutex<Poller>,
 }
 
 impl FindingsCache {
@@ -38,20 +38,18 @@ impl FindingsCache {
         self.counts.lock().clone()
     }
 
-    pub(crate) fn set(&self, counts: Option<Vec<FindingCount>>) {
+    /// Records the end of a round of the node `me`.
+    pub(crate) fn set(&self, me: NodeId, counts: Option<Vec<FindingCount>>, outcome: &PollOutcome) {
         *self.counts.lock() = counts;
-    }
-
-    pub(crate) fn set_down(&self, is_down: bool) {
-        self.is_down.store(is_down, Ordering::Relaxed);
+        self.poller.lock().record(me, outcome);
     }
 
     /// Returns the body of a `FindingsReply`. Fails if this node must not be the one that polls for the others.
     pub(crate) fn reply(&self, health: &SharedHealth) -> Result<Bytes, Failure> {
-        // A disk that hangs during a commit ends this node's rounds.
-        let is_down = self.is_down.load(Ordering::Relaxed) || health.state().disk_failed_for.is_some();
+        let has_failed_disk = health.state().disk_failed_for.is_some();
+        let is_offered = self.poller.lock().offers_result(has_failed_disk);
         match self.get() {
-            Some(counts) if !is_down => Ok(encode_reply(&counts)),
+            Some(counts) if is_offered => Ok(encode_reply(&counts)),
             _ => Err(Failure::new(
                 FailureCode::Unreadable,
                 "this node is down or has no recent findings; ask another member",

@@ -24,7 +24,7 @@ use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::{CertTime, Role};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::merkle::Usage;
-use quorate_protocol::ring::{Member, ReplicaRole};
+use quorate_protocol::ring::Member;
 use quorate_protocol::settings::{NodeSettings, Setting};
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::view::View;
@@ -40,7 +40,6 @@ use self::handles::NodeHandles;
 use crate::peers::membership::{Gossip, state_name};
 use crate::peers::reachability::LinkFailure;
 use crate::state::disk_space::DiskMeasurement;
-use crate::state::shard_report::role_name;
 
 /// The settings that the web console shows without authentication. None is a path or a private address, and none can
 /// change while the node runs.
@@ -77,7 +76,7 @@ impl NodeHandles {
     /// Returns whether this node has just started and still lacks the access policy of a member that it reaches.
     pub(crate) fn is_fetching_access_policy(&self) -> bool {
         let reachable = || self.peers.links().values().filter(|link| link.is_up()).count();
-        !self.access.is_synchronized() && self.cluster.merged_policies.load(Ordering::Acquire) < reachable()
+        !self.access.is_synchronized() && self.cluster.snapshot().policy.merged < reachable()
     }
 
     /// Returns the total number of requests and replies rejected because of overload.
@@ -142,7 +141,7 @@ impl NodeHandles {
             s3_plain_http: self.local.config.s3.as_ref().is_some_and(|s3| s3.tls.exposes_plain_http(s3.listen)),
             resolve_errors: self.peers.resolve_errors(),
             backups: self.backups.status(self.peers.corrected_time()),
-            purge: self.cluster.purge_summary(),
+            purge: self.cluster.snapshot().purge.clone(),
         }
     }
 
@@ -294,28 +293,12 @@ impl NodeHandles {
     /// Returns the size, replica role and rebalancing state of each partition on this node.
     pub(crate) fn moves(&self) -> NodeMoves {
         let sizes: BTreeMap<_, _> = self.disks.storage_stats.snapshot().partitions.into_iter().collect();
-        let mut replicas = Vec::new();
-        for (_, report) in self.inboxes.cached_reports() {
-            let mut moves: BTreeMap<_, _> =
-                report.moves.iter().map(|movement| (movement.partition, movement)).collect();
-            let local = report.in_sync.iter().map(|(partition, _)| *partition);
-            let all: std::collections::BTreeSet<_> = local.chain(moves.keys().copied()).collect();
-            replicas.extend(all.into_iter().map(|partition| {
-                let moving = moves.remove(&partition);
-                PartitionCopy {
-                    partition,
-                    bytes: sizes.get(&partition).copied().unwrap_or_default(),
-                    role: match moving {
-                        Some(movement) if movement.is_pinned => "pinned".to_owned(),
-                        _ => role_name(moving.map_or(ReplicaRole::Owner, |movement| movement.role)).to_owned(),
-                    },
-                    unverified: report.unverified_partitions.contains(&partition)
-                        || report.replicas.majority_losses.contains(&partition),
-                    is_moving: moving.is_some(),
-                    waits_for: moving.map_or_default(|movement| movement.waits_for.clone()),
-                }
-            }));
-        }
+        let copies = self.inboxes.cached_reports().flat_map(|(_, report)| report.copies.clone());
+        let with_size = |copy: PartitionCopy| PartitionCopy {
+            bytes: sizes.get(&copy.partition).copied().unwrap_or_default(),
+            ..copy
+        };
+        let mut replicas: Vec<_> = copies.map(with_size).collect();
         replicas.sort_by_key(|replica| replica.partition);
         NodeMoves { layout: self.cluster.layout_id(), copies: replicas }
     }

@@ -113,7 +113,7 @@ fn unpurged_item(sim: &SimCluster) -> Option<String> {
             let node = &sim.nodes[usize::from(*owner)];
             let stored = Siblings::decode(node.disk.stored(item.partition, item.key.as_bytes())?).ok()?;
             stored.due_times().purge.filter(|due| *due < sim.required_horizon)?;
-            let status = node.purge_tracker.as_ref().map(|tracker| tracker.status(node.clocks(sim.now).instant));
+            let status = node.purge_status(sim.now);
             Some(format!("n{} has not purged {:?}: {status:?}", owner + 1, item.address))
         })
     })

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::feed::ItemChange;
-use quorate_protocol::epoch::{EpochTracker, Verification};
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::register::Revision;
 use quorate_protocol::types::{Address, Hlc, NodeId, WallTime};
 use quorate_protocol::version::{Dot, Version, VersionVector};
@@ -111,7 +111,7 @@ impl FeedHistory {
 pub(crate) fn observe_nodes(sim: &mut SimCluster) {
     let history = &mut sim.feed_history;
     for (node_idx, node) in (0..sim.options.nodes).zip(&sim.nodes) {
-        let verification = node.epoch_tracker.as_ref().map(EpochTracker::verification);
+        let verification = node.snapshot().map(|snapshot| snapshot.verification);
         // A watch reads the logs of a new member from their beginning.
         let has_earlier_loss =
             history.future_members.contains(&node.view.me) && history.lost_until.contains_key(&node_idx);

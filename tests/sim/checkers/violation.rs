@@ -124,6 +124,8 @@ pub enum Checker {
     Healing,
     /// Checker 39: the versions of an object are linearizable, keep their bytes, and leave nothing when deleted.
     Versions,
+    /// Checker 40: a node that has rejoined through a removed seed passes nothing on to a member.
+    Quarantine,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -177,6 +179,7 @@ impl Checker {
             Self::Pins => "a pin keeps its chunk files and its partitions, and every object in it has its bytes",
             Self::Healing => "healing keeps to its guards, overrides no administrator, and rebuilds lost copies",
             Self::Versions => "the versions of an object are linearizable, keep their bytes, and leave no garbage",
+            Self::Quarantine => "a node that has rejoined through a removed seed passes nothing on to a member",
             Self::Files => "a row that a crash could leave has all of its chunk files",
             Self::PauseLatency => "no request waits for a paused node, unless its client sent it there",
             Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",

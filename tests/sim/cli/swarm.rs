@@ -139,6 +139,18 @@ impl fmt::Display for SwarmSummary {
             "healing: deaths {} ({} with purging), withdrawals {}, discards {}, writes given up {}; returns: {ends}",
             stats.healed_deaths, stats.purges_without_dead, stats.withdrawals, stats.discards, stats.written_off_writes
         )?;
+        writeln!(
+            f,
+            "control: departures {}, rejoins {} ({} misled), rejected seeds {}, hung disks healed {}, returns during \
+             a majority loss {}, crashes by kind of write {:?}",
+            stats.departures,
+            stats.rejoins,
+            stats.misled_rejoins,
+            stats.rejected_seeds,
+            stats.layouts_without_failed_disk,
+            stats.returns_during_majority_loss,
+            stats.crashes_at_writes
+        )?;
         let excuses = Excuse::ALL.map(|excuse| format!("{excuse:?} {}", stats.excuses[excuse as usize])).join(", ");
         writeln!(f, "retries over HTTP: {}; excused results: {excuses}", stats.http_retries)?;
         for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {

@@ -5,6 +5,7 @@
 
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the harness uses threads, clocks and files")]
 
+mod control;
 mod detector;
 
 use std::collections::BTreeSet;
@@ -719,6 +720,7 @@ fn every_injected_bug_is_pinned_or_listed_as_undetected() {
         ("SimBug", include_str!("../bugs.rs")),
         ("InjectedBug", include_str!("../../../src/core/shard/env/injected_bugs.rs")),
         ("PurgeBug", include_str!("../../../src/core/protocol/purge/tracker.rs")),
+        ("ControlBug", include_str!("../../../src/core/protocol/control/hooks.rs")),
         ("JoinBug", include_str!("../../../src/core/protocol/version/join_bug.rs")),
         ("InjectedBug", include_str!("../../../src/data/dynamodb/injected_bug.rs")),
         ("FeedBug", include_str!("../../../src/data/model/feed/mod.rs")),

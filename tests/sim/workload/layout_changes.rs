@@ -9,29 +9,26 @@
 //! In some runs, members are decommissioned, or destroyed and removed as dead: H11 (removal needs a drain or consent).
 //! They never return.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutNode, MemberRegistry, Removal, RemovedBy, TableSettings};
 use quorate_protocol::types::limits::REPLICAS_MAX;
 use quorate_protocol::types::{Durability, NodeId, TableName};
-use quorate_shard::{InjectedBug, Shard};
+use quorate_shard::InjectedBug;
 
 use super::sessions::LWW_TABLE;
 use crate::bugs::SimBug;
 use crate::cluster::SimCluster;
+use crate::control::{MetadataKind, operator};
 use crate::event::{MS, SimEvent};
-use crate::input::{ShardInput, SimShardId};
-use crate::network::LinkId;
-use crate::node::{SimShard, node_id, owners_of};
+use crate::node::{node_id, owners_of};
 use crate::options::{Fault, SimOptions};
 use crate::rng::SimRng;
-use crate::{addresses, degraded, gossip, healing, links, process, upgrades};
+use crate::{degraded, healing, process};
 
 /// The maximum delay before a member receives a change of the cluster metadata.
 pub(crate) const PROPAGATION_MS_MAX: u64 = 3_000;
-/// The longest time for which a leaving node serves its closed feed logs. The server waits for a minute.
-const FEED_DRAIN_NS: u64 = 3_000 * MS;
 
 /// The state of the simulated administrators, who change layouts, members and table settings.
 #[derive(Debug)]
@@ -44,8 +41,6 @@ pub(crate) struct AdminWorkload {
     removal_rng: Option<SimRng>,
     /// The members that have been decommissioned or removed as dead.
     removed: BTreeSet<u16>,
-    /// The incarnation in which each leaving node has closed its feed logs, and the time until which it serves them.
-    closed_feeds: BTreeMap<u16, (u32, u64)>,
     /// The layout before the last change.
     previous_layout: Option<Layout>,
 }
@@ -61,7 +56,6 @@ impl AdminWorkload {
                 || SimRng::new(seed, "partly").chance(500_000))
             .then(|| SimRng::new(seed, "partings")),
             removed: BTreeSet::new(),
-            closed_feeds: BTreeMap::new(),
             previous_layout: None,
         }
     }
@@ -128,38 +122,10 @@ impl AdminWorkload {
             sim.declared_dead = Some(node_idx);
             // In the other half of the cases, the node keeps running but the administrator cannot reach it.
             if self.removal_rng.as_mut().is_some_and(|rng| rng.chance(500_000)) {
-                remove_node(sim, node_idx, "destroyed");
+                process::retire(sim, node_idx, "destroyed");
             }
         }
         Some((node, is_dead))
-    }
-
-    /// Stops a leaving node and broadcasts its removal, if it has finished draining. It first lets the watchers
-    /// read its feed logs to their end.
-    pub(crate) fn finish_decommission(&mut self, sim: &mut SimCluster, node_idx: u16) {
-        let node = &sim.nodes[usize::from(node_idx)];
-        let has_left = |sim_shard: &SimShard| sim_shard.shard.as_ref().is_some_and(Shard::has_left);
-        let closed = self.closed_feeds.get(&node_idx).copied();
-        let is_drained = node.view.is_leaving() && node.shards.iter().all(has_left);
-        if !is_drained && closed.is_none() || sim.cloned_node.is_some() {
-            return;
-        }
-        let (incarnation, until) = closed.unwrap_or((node.incarnation, sim.now + FEED_DRAIN_NS));
-        let has_readers =
-            node.shards.iter().flat_map(|state| &state.shard).any(|shard| shard.has_feed_readers(node.clocks(sim.now)));
-        if has_readers && is_drained && incarnation == node.incarnation && sim.now < until {
-            if self.closed_feeds.insert(node_idx, (incarnation, until)).is_none() {
-                sim.log(|| format!("n{} closes its feed logs", node_idx + 1));
-                sim.push_input_all(node_idx, || ShardInput::CloseFeed);
-            }
-            return sim.schedule_turn(SimShardId { node: node_idx, shard: 0 }, until);
-        }
-        let removal =
-            MemberRegistry::default().with_removal(node.view.me, Removal { by: RemovedBy::Itself, accept_loss: false });
-        let metadata =
-            node.metadata.next(removal, node.metadata.layout().clone()).expect("the layout contains only members");
-        remove_node(sim, node_idx, "drained and left the cluster");
-        self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
     /// Submits a random layout change at a node, or pauses, resumes or reverts a rebalance.
@@ -213,7 +179,7 @@ impl AdminWorkload {
 
     /// Destroys a node that owns no partitions, and submits its removal at `submitter`.
     pub(crate) fn remove_dead(&mut self, sim: &mut SimCluster, node_idx: u16, submitter: u16) {
-        remove_node(sim, node_idx, "destroyed");
+        process::retire(sim, node_idx, "destroyed");
         self.removed.insert(node_idx);
         let removal = Removal { accept_loss: false, ..accepted_removal() };
         let removal = MemberRegistry::default().with_removal(node_id(node_idx), removal);
@@ -244,7 +210,7 @@ impl AdminWorkload {
             item.destroyed |= exists && !survives;
         }
         for victim in victims {
-            remove_node(sim, victim, "destroyed, with data loss accepted");
+            process::retire(sim, victim, "destroyed, with data loss accepted");
             sim.nodes[usize::from(victim)].degraded_at = Some(sim.now);
             self.removed.insert(victim);
             registry = registry.with_removal(node_id(victim), accepted_removal());
@@ -298,18 +264,25 @@ impl AdminWorkload {
         let change = view.tables().change(&table, settings, "ann", wall_time).expect("the table settings are valid");
         sim.stats.tables += 1;
         sim.log(|| format!("an administrator at n{} sets table {name} to {settings:?}", node_idx + 1));
-        let metadata = sim.nodes[usize::from(node_idx)].metadata.clone().with_tables(change);
+        let metadata = ClusterMetadata::clone(&sim.nodes[usize::from(node_idx)].metadata).with_tables(change);
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
     /// Applies new cluster metadata at one node, and delivers it to each other node after a random delay.
     pub(crate) fn broadcast_metadata(&mut self, sim: &mut SimCluster, node_idx: u16, metadata: &Arc<ClusterMetadata>) {
-        receive_metadata(sim, node_idx, metadata);
+        operator::submit_change(sim, node_idx, metadata);
         // Members do not contact a node that was declared dead.
         for other in (0..sim.options.nodes).filter(|other| *other != node_idx && sim.declared_dead != Some(*other)) {
             let after = self.layout_rng.between(0, PROPAGATION_MS_MAX) * MS;
-            sim.events
-                .push(sim.now + after, SimEvent::Metadata { from: node_idx, node: other, metadata: metadata.clone() });
+            sim.events.push(
+                sim.now + after,
+                SimEvent::Metadata {
+                    from: node_idx,
+                    node: other,
+                    kind: MetadataKind::Notice,
+                    metadata: metadata.clone(),
+                },
+            );
         }
     }
 }
@@ -318,59 +291,13 @@ fn accepted_removal() -> Removal {
     Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true }
 }
 
-/// Stops a node's process permanently.
-fn remove_node(sim: &mut SimCluster, node_idx: u16, reason: &str) {
-    process::stop(sim, node_idx, reason);
-    sim.nodes[usize::from(node_idx)].removed = true;
-}
-
-/// Merges received cluster metadata into a node's own, and passes the resulting members, layout and settings to its
-/// shards.
-pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &Arc<ClusterMetadata>) {
-    let Some(ours) = sim.nodes.get(usize::from(node_idx)).map(|node| node.metadata.clone()) else { return };
-    let next = healing::merge(sim, &ours, metadata);
-    let node = &mut sim.nodes[usize::from(node_idx)];
-    for member in next.registry().members() {
-        let removal = node.metadata.registry().removal(member.id).or(metadata.registry().removal(member.id));
-        assert!(removal.is_none(), "I11 (removal is permanent): a merge has readmitted {}", member.name);
-    }
-    let declared_dead = sim
-        .declared_dead
-        .filter(|dead_node| next.registry().removal(node_id(*dead_node)).is_some() && *dead_node != node_idx);
-    if next == node.metadata {
-        return;
-    }
-    let before = std::mem::replace(&mut node.metadata, next);
-    sim.metadata_changed_at = sim.now;
-    let mut view = node.view.with_metadata(&node.metadata);
-    if sim.options.changes_replicas() {
-        view.read_quorum = node.metadata.effective_settings().read_quorum();
-        view.write_quorum = node.metadata.effective_settings().write_quorum();
-    }
-    let view = Arc::new(view);
-    node.view = view.clone();
-    gossip::update_metadata(sim, node_idx);
-    addresses::dial_moved(sim, node_idx, &before);
-    if sim.nodes[usize::from(node_idx)].metadata.formats() != before.formats() {
-        upgrades::handle_raised(sim, node_idx, before.formats());
-    }
-    for route in declared_dead
-        .into_iter()
-        .flat_map(|dead_node| LinkId::both(node_idx, dead_node).into_iter().chain(LinkId::both(dead_node, node_idx)))
-    {
-        links::break_link(sim, route, MS);
-    }
-    sim.push_input_all(node_idx, || ShardInput::View(view.clone()));
-}
-
 /// Merges the cluster metadata of all simulated nodes and gives the result to each node. Also replaces the partition
 /// layout if it contains a removed node, and resumes a paused rebalance.
 pub(crate) fn converge_metadata(sim: &mut SimCluster) {
     if let Some(node_idx) = sim.declared_dead {
-        remove_node(sim, node_idx, "shut down after being declared dead");
+        process::retire(sim, node_idx, "shut down after being declared dead");
     }
-    let all_metadata = sim.nodes.iter().map(|node| node.metadata.clone());
-    let Some(mut metadata) = all_metadata.reduce(ClusterMetadata::join) else { return };
+    let mut metadata = ClusterMetadata::clone(&sim.newest_metadata);
     // A partition without owners starts anew only once the loss of every dead node is accepted.
     if let Some(node_idx) = sim.declared_dead.filter(|_| sim.stats.accepted_losses > 0) {
         let removal = MemberRegistry::default().with_removal(node_id(node_idx), accepted_removal());
@@ -397,7 +324,7 @@ pub(crate) fn converge_metadata(sim: &mut SimCluster) {
         metadata = metadata.next(MemberRegistry::default(), next).expect("the layout contains only members");
     }
     let metadata = Arc::new(metadata);
-    (0..sim.options.nodes).for_each(|node_idx| receive_metadata(sim, node_idx, &metadata));
+    (0..sim.options.nodes).for_each(|node_idx| operator::submit_change(sim, node_idx, &metadata));
     for item in &mut sim.oracle.items {
         item.owners = owners_of(metadata.layout(), item.partition);
     }

@@ -141,7 +141,7 @@ mod tests {
     use quorate_protocol::ring::{ClusterMetadata, Layout, Member, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, NodeId};
     use quorate_protocol::view::View;
-    use quorate_protocol::wire::{ClusterSpec, NodeMoves, PartitionCopy};
+    use quorate_protocol::wire::{ClusterSpec, CopyRole, NodeMoves, PartitionCopy};
     use quorate_report::member_report::MemberReport;
     use quorate_report::test_util::{member, status};
 
@@ -168,7 +168,7 @@ mod tests {
             let copies = layout.owned_by(id).map(|partition| PartitionCopy {
                 partition,
                 bytes: 1,
-                role: "learner".to_owned(),
+                role: CopyRole::Learner,
                 unverified: false,
                 is_moving: true,
                 waits_for: vec![id],

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use quorate_protocol::ring::Roster;
 use quorate_protocol::types::plural;
-use quorate_protocol::wire::{NodeDetails, NodeMoves, NodeStatus};
+use quorate_protocol::wire::{CopyRole, NodeDetails, NodeMoves, NodeStatus};
 use quorate_report::cell::{TableCell, TableColumn, TextStyle};
 use quorate_report::member_status::{COLUMNS, hints_cell, member_row, repair_age_cell};
 use quorate_report::units;
@@ -94,10 +94,10 @@ fn links(roster: &Roster, status: &NodeStatus, details: &NodeDetails) -> Element
 
 fn partitions(moves: &NodeMoves) -> Element {
     let columns = [TableColumn::text("PARTITION", 0), TableColumn::text("ROLE", 0), TableColumn::number("SIZE", 0)];
-    let mut copies: Vec<_> = moves.copies.iter().filter(|copy| copy.role != "not_owner").collect();
+    let mut copies: Vec<_> = moves.copies.iter().filter(|copy| copy.role != CopyRole::NotOwner).collect();
     copies.sort_by_key(|copy| Reverse(copy.bytes));
     let rows = copies.into_iter().take(LARGEST_PARTITIONS).map(|copy| {
-        let role = format!("{}{}", copy.role, if copy.is_moving { ", moving" } else { "" });
+        let role = format!("{}{}", copy.role.as_str(), if copy.is_moving { ", moving" } else { "" });
         vec![Cell::new(copy.partition), Cell::new(role), Cell::new(units::bytes(copy.bytes))]
     });
     Element::table(&columns, rows)

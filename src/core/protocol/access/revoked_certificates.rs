@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::NodeId;
+
 /// The time at which a certificate was issued, in microseconds since the Unix epoch, so that it orders a certificate
 /// and its immediate renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -39,6 +41,13 @@ impl From<u64> for IssueTime {
 pub struct RevokedCertificates(BTreeMap<String, IssueTime>);
 
 impl RevokedCertificates {
+    /// Returns whether the certificate that was issued to `node` at this time is revoked.
+    #[must_use]
+    pub fn revokes_node(&self, node: NodeId, issued: IssueTime) -> bool {
+        let path = format!("/node/{node}");
+        self.iter().any(|(identity, cutoff)| issued < cutoff && identity.ends_with(&path))
+    }
+
     /// Revokes the certificates of `identity` that were issued before `cutoff`.
     pub fn insert(&mut self, identity: String, cutoff: IssueTime) {
         self.0.entry(identity).and_modify(|ours| *ours = cutoff.max(*ours)).or_insert(cutoff);

@@ -100,6 +100,7 @@ use self::probe::{Probe, ProbeOrder, RelayedProbes};
 use self::retry::{RetrySchedule, jittered};
 use self::suspicion::{SuspicionTimeout, Suspicions};
 use self::table::{MemberIndex, MemberTable};
+use crate::ring::ClusterMetadata;
 use crate::types::{BootGeneration, Instant, NodeId};
 
 /// An action that the failure detector requests from its caller.
@@ -190,7 +191,26 @@ pub struct Membership {
     counters: GossipCounters,
 }
 
+impl MemberIds {
+    /// Returns the members that a failure detector monitors under this cluster metadata.
+    #[must_use]
+    pub fn of(metadata: &ClusterMetadata) -> Self {
+        Self::new(metadata.roster().members().iter().map(|member| member.id))
+    }
+}
+
 impl Membership {
+    /// Adopts the members and the digests of the cluster metadata.
+    pub fn set_metadata(&mut self, now: Instant, metadata: &ClusterMetadata) {
+        let members = MemberIds::of(metadata);
+        if self.members().map(|(node, _)| node).ne(members.ids().iter().copied()) {
+            self.set_roster(now, members);
+        }
+        let (roster, layout) = metadata.digests();
+        self.set_digests(roster, layout);
+        self.set_counted_members(metadata.registry().counted_members(metadata.layout()).count());
+    }
+
     /// Creates a failure detector that considers all members alive but not yet connected. The caller must persist
     /// `generation` and increment it at every start.
     ///

@@ -12,6 +12,7 @@
 
 mod excusal;
 mod receivers;
+mod statuses;
 
 use core::fmt;
 use core::time::Duration;

@@ -42,12 +42,12 @@ use quorate_protocol::version::{
     Version, WriteOrigin, checksum,
 };
 use quorate_protocol::wire::{
-    self, AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, Decision, DiffReply, DiffRequest,
-    DiskEpoch, EncodedItems, EncodedPage, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, FrameDecoder,
-    GetReply, GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, InspectResult, KeysReply, Kind,
-    MergeReplies, MergeRequest, NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus, PreReadReply,
-    PreReadRequest, PrepareRequest, PutReply, PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply,
-    RangeRequest, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest, ScannedItem, ShardStatsReply,
+    self, AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, CopyRole, Cursor, Decision, DiffReply,
+    DiffRequest, DiskEpoch, EncodedItems, EncodedPage, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame,
+    FrameDecoder, GetReply, GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, InspectResult,
+    KeysReply, Kind, MergeReplies, MergeRequest, NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus,
+    PreReadReply, PreReadRequest, PrepareRequest, PutReply, PutRequest, RangeDigestReply, RangeDigestRequest,
+    RangeReply, RangeRequest, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest, ScannedItem, ShardStatsReply,
     StoredCopies, StoredCopy, TableRecord, UpdateReply, UpdateRequest, ViewReply, Vote, WriteMode, WritePurpose,
     decode_control, encode_control,
 };
@@ -656,7 +656,7 @@ fn administrative_messages_are_pinned() {
     let copy = wire::PartitionCopy {
         partition: PartitionId::new(3),
         bytes: 5,
-        role: "owner".to_owned(),
+        role: CopyRole::Owner,
         unverified: false,
         is_moving: true,
         waits_for: vec![node],

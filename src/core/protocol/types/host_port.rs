@@ -47,6 +47,17 @@ pub enum HostPortError {
 }
 
 impl HostPort {
+    /// Checks that a node which is listed at this address advertises it.
+    pub fn check_advertised(&self, advertised: &Self) -> Result<(), String> {
+        if self == advertised {
+            return Ok(());
+        }
+        Err(format!(
+            "the node is listed at {self}, but advertises {advertised}; use that address, or correct advertise or \
+             listen in the node's configuration"
+        ))
+    }
+
     /// Returns the host name, or the IP address without brackets.
     #[must_use]
     pub fn host(&self) -> String {

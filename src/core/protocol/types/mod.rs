@@ -31,4 +31,4 @@ pub use table_class::{
     DYNAMODB_TOTAL_TABLE, DYNAMODB_TRANSACTIONS_TABLE, OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, TableClass,
     TableGrant, TableOwner, VERSIONS_TABLE, counted_name,
 };
-pub use time::{Hlc, Instant, WallTime, backoff};
+pub use time::{Hlc, Instant, Now, WallTime, backoff};

@@ -4,6 +4,24 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// The current time on the monotonic clock and the wall clock, passed to a state machine with each input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Now {
+    /// The monotonic time, used for deadlines and timers.
+    pub instant: Instant,
+    /// The wall-clock time, used for timestamps.
+    pub wall_time: WallTime,
+}
+
+impl Now {
+    /// Converts an earlier monotonic time to wall-clock time, assuming that the wall clock has not jumped since.
+    #[must_use]
+    pub fn wall_time_at(self, earlier: Instant) -> WallTime {
+        let ago = u64::try_from(self.instant.since(earlier).as_millis()).unwrap_or(u64::MAX);
+        WallTime::from_millis(self.wall_time.as_millis().saturating_sub(ago))
+    }
+}
+
 /// A reading of a monotonic clock in nanoseconds. It is meaningful only within one process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(u64);

@@ -12,7 +12,7 @@ use super::WireError;
 use crate::access::RevokedCertificates;
 use crate::formats::FormatLevel;
 use crate::merkle::Usage;
-use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
+use crate::ring::{Layout, LayoutError, LayoutId, ReplicaRole, RingParameters, Roster, TableSettings};
 use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, HostPort, NodeId, PartitionId};
 use crate::version::{ConflictPolicy, TokenKey, TokenKeys};
 
@@ -308,6 +308,52 @@ pub struct AbsentMember {
     pub epochs: Vec<DiskEpoch>,
 }
 
+named_enum! {
+    /// The purpose for which a node has a copy of a partition. It is encoded as its name.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(from = "String", into = "&str")]
+    pub enum CopyRole {
+        /// See [`ReplicaRole::Owner`].
+        Owner = "owner",
+        /// See [`ReplicaRole::Joining`].
+        Joining = "joining",
+        /// See [`ReplicaRole::Learner`].
+        Learner = "learner",
+        /// See [`ReplicaRole::Leaving`].
+        Leaving = "leaving",
+        /// The node has no copy, and only follows the move of the partition.
+        NotOwner = "not_owner",
+        /// Only a backup still needs the copy.
+        Pinned = "pinned",
+        /// A role of a later release.
+        Unknown = "unknown",
+    }
+}
+
+impl From<ReplicaRole> for CopyRole {
+    fn from(role: ReplicaRole) -> Self {
+        match role {
+            ReplicaRole::Owner => Self::Owner,
+            ReplicaRole::Joining => Self::Joining,
+            ReplicaRole::Learner => Self::Learner,
+            ReplicaRole::Leaving => Self::Leaving,
+            ReplicaRole::NotOwner => Self::NotOwner,
+        }
+    }
+}
+
+impl From<String> for CopyRole {
+    fn from(name: String) -> Self {
+        Self::ALL.into_iter().find(|role| role.as_str() == name).unwrap_or(Self::Unknown)
+    }
+}
+
+impl From<CopyRole> for &str {
+    fn from(role: CopyRole) -> Self {
+        role.as_str()
+    }
+}
+
 /// The status of one node's copy of a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionCopy {
@@ -315,9 +361,8 @@ pub struct PartitionCopy {
     pub partition: PartitionId,
     /// The size of the copy's SST files, blob files and memtables in bytes, sampled every few seconds.
     pub bytes: u64,
-    /// The node's role in the partition: `owner`, `joining`, `learner`, `leaving`, or `pinned` if only a backup
-    /// still needs the copy.
-    pub role: String,
+    /// The node's role in the partition.
+    pub role: CopyRole,
     /// Whether the copy may lack acknowledged writes.
     pub unverified: bool,
     /// Whether the partition is moving to other owners.

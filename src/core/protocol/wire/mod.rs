@@ -52,7 +52,7 @@ pub use changes::{
 };
 pub use codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, WireError};
 pub use control::{
-    AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, DiskEpoch, EpochCheck,
+    AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, CopyRole, CreateRequest, DiskEpoch, EpochCheck,
     EpochCheckReply, Hello, JoinRequest, LayoutChange, NodeDetails, NodeMoves, NodeState, PartitionCopy, ProcessId,
     ReachRequest, ReachTarget, RejoinReply, RekeyRequest, RevokedNodes, TableAdminCheck, TableChange, TableRecord,
     ViewReply, ViewWithLayout, decode_control, encode_control,

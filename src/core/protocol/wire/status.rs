@@ -301,6 +301,12 @@ pub struct ExpiringCredentials {
 }
 
 impl NodeStatus {
+    /// Returns whether the node takes part in replication, as far as purging is concerned.
+    #[must_use]
+    pub fn is_admitted(&self) -> bool {
+        self.purge.as_ref().is_none_or(|purge| purge.admitted)
+    }
+
     /// Returns whether the node has a control link to `node`, and considers it alive.
     #[must_use]
     pub fn reaches(&self, node: NodeId) -> bool {

@@ -36,8 +36,8 @@ use quorate_protocol::types::{Instant, WallTime};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, Kind, Request, RequestBody, encode_control};
 
-use super::output::{Now, Source};
 use super::{InjectedBug, ShardEnv};
+use super::{Now, Source};
 
 /// Time budget of a request that does not specify one, in milliseconds.
 pub(crate) const BUDGET_MS_DEFAULT: u32 = 2_000;

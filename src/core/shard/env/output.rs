@@ -2,26 +2,9 @@
 
 use bytes::Bytes;
 use quorate_protocol::replica::Mutation;
-use quorate_protocol::types::{Instant, PartitionId, WallTime};
+use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Reply};
-
-/// The current time on the monotonic clock and the wall clock, passed to the shard with each input.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Now {
-    /// The monotonic time, used for deadlines and timers.
-    pub instant: Instant,
-    /// The wall-clock time, used for timestamps.
-    pub wall_time: WallTime,
-}
-
-impl Now {
-    /// Converts an earlier monotonic time to wall-clock time, assuming that the wall clock has not jumped since.
-    pub(crate) fn wall_time_at(self, earlier: Instant) -> WallTime {
-        let ago = u64::try_from(self.instant.since(earlier).as_millis()).unwrap_or(u64::MAX);
-        WallTime::from_millis(self.wall_time.as_millis().saturating_sub(ago))
-    }
-}
 
 /// A caller-assigned ID for the stream or local listener to which a request's reply is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use quorate_model::json::format_time;
 use quorate_protocol::purge::WRITE_OFF_EPOCHS;
-use quorate_protocol::ring::{DiskUsage, HealingGuard, HealingInput, HealingReport, OutNode, OutStage, Roster};
+use quorate_protocol::ring::{HealingGuard, HealingInput, OutNode, OutStage, Roster};
 use quorate_protocol::types::{NodeId, PartitionId, WallTime, plural};
 use quorate_protocol::wire::{NodeMoves, NodeStatus};
 
-use super::partitions::is_admitted;
 use super::{Finding, FindingKind, Observation, Severity};
 use crate::member_status::down_for;
 use crate::units;
@@ -31,49 +30,8 @@ const NAMES_MAX: usize = 4;
 #[must_use]
 pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
     let (roster, placement) = observation.cluster?;
-    let statuses = || reporting(observation).map(|(status, _)| status);
-    let stored: u128 = statuses().map(|status| u128::from(status.stored_bytes)).sum();
-    let chunks: u128 = statuses().flat_map(|status| &status.health.chunks).map(|chunks| u128::from(chunks.bytes)).sum();
-    let percent = |part: u128| u64::try_from((part * 100).div_ceil(stored.max(1)).min(100)).unwrap_or(100);
-    let report = |status: &NodeStatus, moves: &NodeMoves| {
-        let health = &status.health;
-        let can_serve = is_admitted(status) && !health.is_unhealthy() && !health.replicas.is_stopping;
-        let copies = moves.copies.iter().filter(|copy| copy.role != "not_owner");
-        let sets = health.replicas.moving_sets.iter();
-        // A node with an empty disk is verified once it has copied the partitions that it still owns.
-        let started_ms = health.reported_at_ms.saturating_sub(status.uptime_s.saturating_mul(1_000));
-        let out = placement.layout.healing().out.get(&status.node);
-        let has_new_disk = status.generation.as_u64() == 1 && out.is_some_and(|out| out.since_ms < started_ms);
-        HealingReport {
-            layout: moves.layout,
-            down_for: health.down_for.iter().copied().collect(),
-            failed_shard_links: health.failed_shard_links.iter().copied().collect(),
-            disk_failed_for: health.disk_failed_for,
-            serving_for: if can_serve { health.member_for } else { None },
-            is_moving: copies.clone().any(|copy| copy.is_moving),
-            current_sets: sets.filter_map(|(partition, sets)| Some((*partition, sets.first()?.clone()))).collect(),
-            has_lost_data: has_new_disk || status.unverified || copies.clone().any(|copy| copy.unverified),
-            copies: copies.map(|copy| (copy.partition, copy.bytes)).collect(),
-            disks: disks(status, percent(stored.saturating_sub(chunks)), percent(chunks)).unwrap_or_default(),
-            purge: status.purge.as_ref().map_or_default(|purge| purge.status.clone()),
-        }
-    };
-    // While a change of the setting spreads, the most cautious value applies. A failed disk cannot store the change.
-    let has_disk = |status: &&NodeStatus| status.health.disk_failed_for.is_none();
-    let is_any_working = statuses().any(|status| has_disk(&status));
-    let heal_after = statuses()
-        .filter(|status| has_disk(status) || !is_any_working)
-        .try_fold(Duration::ZERO, |longest, status| Some(longest.max(status.settings.effective?.heal_after()?)));
-    let mut times: Vec<_> = statuses().map(|status| status.health.reported_at_ms).collect();
-    times.sort_unstable();
-    Some(HealingInput {
-        layout: placement.layout.clone(),
-        members: roster.members().to_vec(),
-        reports: reporting(observation).map(|(status, moves)| (status.node, report(status, moves))).collect(),
-        heal_after,
-        write_quorum: placement.write_quorum,
-        now: WallTime::from_millis(*times.get(times.len() / 2)?),
-    })
+    let statuses: Vec<_> = reporting(observation).collect();
+    HealingInput::from_statuses(roster, placement.layout, placement.write_quorum, &statuses)
 }
 
 /// Returns the reports of the members that have answered.
@@ -82,21 +40,6 @@ fn reporting<'a>(observation: &Observation<'a>) -> impl Iterator<Item = (&'a Nod
     members.filter_map(|member| {
         Some((observation.serving(member)?, observation.reports.get(&member.node?)?.moves.as_ref()?))
     })
-}
-
-/// Returns a node's file systems, given the percentages of the cluster's bytes that are in databases and chunk files.
-fn disks(status: &NodeStatus, data_percent: u64, chunk_percent: u64) -> Option<Vec<DiskUsage>> {
-    let chunks = status.health.chunks.as_ref()?;
-    let is_separate = chunks.separate_file_system.is_some();
-    let data = DiskUsage {
-        used: status.health.disk_used?,
-        free: status.disk_free,
-        reserve: status.disk_reserve,
-        share_percent: if is_separate { data_percent } else { 100 },
-    };
-    // A file system can also be full for lack of inodes.
-    let free = if chunks.is_full { 0 } else { chunks.free };
-    Some(vec![data, DiskUsage { used: chunks.used, free, reserve: chunks.reserve, share_percent: chunk_percent }])
 }
 
 /// Adds the findings about healing, and lowers those in `found` about the nodes that need no immediate action.

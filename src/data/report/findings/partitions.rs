@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_protocol::replica::scan_quorum;
 use quorate_protocol::ring::{Layout, is_too_coarse};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
-use quorate_protocol::wire::{NodeStatus, PeerStatus};
+use quorate_protocol::wire::{CopyRole, NodeStatus, PeerStatus};
 use serde::Serialize;
 
 use super::{CONNECT_GRACE, Finding, FindingKind, Observation, Placement};
@@ -69,10 +69,6 @@ struct PartitionState {
     moving_from: Option<usize>,
 }
 
-pub(super) fn is_admitted(status: &NodeStatus) -> bool {
-    status.purge.as_ref().is_none_or(|purge| purge.admitted)
-}
-
 /// Returns the size of the current replica set of a partition that a member reports as moving.
 fn current_set_size(status: &NodeStatus, partition: PartitionId) -> Option<usize> {
     status.health.replicas.moving_sets.get(&partition)?.first().map(Vec::len)
@@ -93,7 +89,7 @@ fn partition_states(
             continue;
         };
         assumed.remove(&status.node);
-        if observation.serving(member).is_none() || !is_admitted(status) || status.health.is_unhealthy() {
+        if observation.serving(member).is_none() || !status.is_admitted() || status.health.is_unhealthy() {
             continue;
         }
         let is_reached = !cut.contains(&status.node);
@@ -103,14 +99,15 @@ fn partition_states(
                 set.readers += usize::from(is_reached && !copy.unverified);
                 set.writers += usize::from(is_reached && status.disk_level != "emergency");
             };
-            if copy.role == "owner" {
+            if copy.role == CopyRole::Owner {
                 count(&mut state.current);
             }
-            if matches!(&*copy.role, "owner" | "joining") && layout.is_owner(copy.partition, status.node) {
+            if matches!(copy.role, CopyRole::Owner | CopyRole::Joining) && layout.is_owner(copy.partition, status.node)
+            {
                 count(&mut state.pending);
             }
-            state.is_joining |= copy.role == "joining";
-            if copy.role == "owner" && copy.is_moving {
+            state.is_joining |= copy.role == CopyRole::Joining;
+            if copy.role == CopyRole::Owner && copy.is_moving {
                 state.moving_from = current_set_size(status, copy.partition).or(state.moving_from);
             }
         }
@@ -162,7 +159,7 @@ fn check_quorums(observation: &Observation<'_>, placement: Placement<'_>, found:
     // The links of a member that only the observer fails to reach are unknown, and taken to work.
     let mut for_all = (!silent.is_empty()).then(|| with_all_links.clone());
     for (member, status) in
-        serving.into_iter().filter(|(_, status)| is_admitted(status) && !status.health.is_unhealthy())
+        serving.into_iter().filter(|(_, status)| status.is_admitted() && !status.health.is_unhealthy())
     {
         let is_cut = |peer: &&PeerStatus| {
             (!peer.connected || peer.liveness == "unreachable") && is_settled(status) && settled.contains(&peer.node)
@@ -233,7 +230,7 @@ fn moving_owners(observation: &Observation<'_>, placement: Placement<'_>) -> BTr
     for (member, status) in observation.responding().filter(|_| observation.planned.is_none()) {
         let report = observation.serving(member).and_then(|_| observation.reports.get(&status.node));
         let copies = report.and_then(|report| report.moves.as_ref()).into_iter().flat_map(|moves| &moves.copies);
-        for copy in copies.filter(|copy| copy.role == "owner" && copy.is_moving) {
+        for copy in copies.filter(|copy| copy.role == CopyRole::Owner && copy.is_moving) {
             let set = moving.entry(copy.partition).or_default();
             set.owners.push(status.node);
             let size = current_set_size(status, copy.partition).unwrap_or(placement.layout.replica_set_size());

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::ring::{ReplicaState, can_stop};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
-use quorate_protocol::wire::{NodeStatus, PartitionCopy};
+use quorate_protocol::wire::{CopyRole, NodeStatus, PartitionCopy};
 
 use super::nodes::own_problems;
 use super::{Finding, FindingKind, Observation, Severity};
@@ -149,7 +149,9 @@ impl<'a> Owner<'a> {
         let replicas = &self.status.health.replicas;
         let index = self.copies.binary_search_by_key(&partition, |copy| copy.partition).ok();
         let copy = index.and_then(|index| self.copies.get(index));
-        let Some(copy) = copy.filter(|copy| matches!(&*copy.role, "owner" | "joining" | "learner")) else {
+        let Some(copy) =
+            copy.filter(|copy| matches!(copy.role, CopyRole::Owner | CopyRole::Joining | CopyRole::Learner))
+        else {
             return (ReplicaState::Impaired, "it does not serve all of its partitions yet");
         };
         let is_admitted = self.status.purge.as_ref().is_none_or(|purge| purge.admitted);

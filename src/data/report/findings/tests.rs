@@ -5,7 +5,8 @@ use quorate_protocol::ring::{DownCause, Member, OutNode, OutStage, RingParameter
 use quorate_protocol::settings::{ClusterSettings, Setting};
 use quorate_protocol::types::{PartitionId, WallTime};
 use quorate_protocol::wire::{
-    ClientCertificate, PartitionCopy, PeerStatus, RejectedPeer, RejectionReason, decode_control, encode_control,
+    ClientCertificate, CopyRole, PartitionCopy, PeerStatus, RejectedPeer, RejectionReason, decode_control,
+    encode_control,
 };
 
 use super::*;
@@ -205,9 +206,9 @@ fn owners_count_only_for_the_members_that_reach_them() {
 #[test]
 fn moving_partition_needs_a_quorum_of_its_current_replica_set() {
     let mut sample = Sample::new("---", 3);
-    for (node, role) in [(1, "owner"), (2, "learner"), (3, "learner")] {
+    for (node, role) in [(1, CopyRole::Owner), (2, CopyRole::Learner), (3, CopyRole::Learner)] {
         for copy in sample.copies(node) {
-            copy.role = role.to_owned();
+            copy.role = role;
             copy.is_moving = true;
         }
     }

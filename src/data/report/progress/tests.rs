@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_protocol::ring::{
     DownCause, Layout, LayoutNode, MemberRegistry, OutNode, Removal, RemovedBy, RingParameters, Roster,
 };
-use quorate_protocol::wire::{NodeStatus, PartitionCopy};
+use quorate_protocol::wire::{CopyRole, NodeStatus, PartitionCopy};
 
 use super::*;
 use crate::test_util;
@@ -25,7 +25,7 @@ fn reports_for(layout: &Layout, nodes: impl Iterator<Item = u128>) -> BTreeMap<N
 }
 
 fn learner(partition: PartitionId, bytes: u64) -> PartitionCopy {
-    PartitionCopy { bytes, role: "learner".to_owned(), is_moving: true, ..test_util::owned_copy(partition) }
+    PartitionCopy { bytes, role: CopyRole::Learner, is_moving: true, ..test_util::owned_copy(partition) }
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn copy_is_not_said_to_wait_for_itself() {
     let metadata = grown();
     let mut reports = reports_during_transfer(metadata.previous_layout().unwrap(), &metadata, 1..5);
     for copy in reports.values_mut().flat_map(|report| &mut report.moves.as_mut().unwrap().copies) {
-        copy.waits_for.extend((copy.role == "owner").then_some(NodeId::new(4)));
+        copy.waits_for.extend((copy.role == CopyRole::Owner).then_some(NodeId::new(4)));
     }
     reports.insert(NodeId::new(3), MemberReport::default());
     let output = text(&metadata, &reports);
@@ -257,7 +257,7 @@ fn text_promises_no_progress_without_a_required_member() {
         for (node, report) in &mut reports {
             for copy in report.moves.as_mut().unwrap().copies.iter_mut().filter(|copy| copy.partition == partition) {
                 copy.unverified = *node == NodeId::new(2);
-                copy.waits_for.extend((copy.role == "learner").then_some(NodeId::new(awaited)));
+                copy.waits_for.extend((copy.role == CopyRole::Learner).then_some(NodeId::new(awaited)));
             }
         }
         reports.insert(NodeId::new(down), MemberReport::default());

@@ -3,6 +3,7 @@
 use quorate_config::ServerConfig;
 use quorate_frontend::NodeClock as _;
 use quorate_pki::{Authority, CertTime, Credentials, ReloadableCredentials, Role};
+use quorate_protocol::control::ControlSnapshot;
 use quorate_protocol::membership::ClockReading;
 use quorate_protocol::ring::{RingParameters, Roster};
 use quorate_protocol::types::{
@@ -48,6 +49,11 @@ fn monitor(shards: u16) -> NodeMonitor {
     let s3 = S3Shared::new(handles.backend.clone(), None);
     let dynamodb = DynamoDbShared::new(handles.backend.clone(), None);
     NodeMonitor::new(handles, s3, dynamodb, Arc::default(), mpsc::channel(1).0)
+}
+
+fn publish(monitor: &NodeMonitor, view: Arc<View>, verification: Verification) {
+    let snapshot = ControlSnapshot { view: Some(view), verification, ..ControlSnapshot::default() };
+    monitor.handles.cluster.set_snapshot(Arc::new(snapshot));
 }
 
 fn view() -> View {
@@ -99,7 +105,7 @@ fn scrape_does_not_wait_for_shards_or_disk() {
 #[test]
 fn scrape_of_64_partitions_renders_published_reports() {
     let monitor = monitor(2);
-    monitor.handles.cluster.set_view(Arc::new(view()));
+    publish(&monitor, Arc::new(view()), Verification::Verified);
     for (shard, inbox) in (0..).zip(monitor.handles.inboxes.iter()) {
         inbox.status_cache().publish(report(shard, 2));
     }
@@ -127,10 +133,10 @@ fn joining_or_verification_invalidates_cached_status() {
     let monitor = monitor(1);
     assert_eq!((monitor.status().role.as_str(), monitor.status().layout), ("waiting", None));
     let view = Arc::new(view());
-    monitor.handles.cluster.set_view(view.clone());
+    publish(&monitor, view.clone(), Verification::Verified);
     assert_eq!((monitor.status().role.as_str(), monitor.status().layout), ("member", Some(view.layout.id())));
     for (verification, unverified) in [(Verification::Lost, true), (Verification::Verified, false)] {
-        monitor.handles.cluster.set_verification(verification);
+        publish(&monitor, view.clone(), verification);
         assert_eq!(monitor.status().unverified, unverified);
     }
 }
@@ -139,7 +145,7 @@ fn joining_or_verification_invalidates_cached_status() {
 #[test]
 fn connected_but_unreachable_members_do_not_make_a_quorum() {
     let monitor = monitor(1);
-    monitor.handles.cluster.set_view(Arc::new(view()));
+    publish(&monitor, Arc::new(view()), Verification::Verified);
     let mut peers = monitor.status().peers;
     peers[0].connected = true;
     for (liveness, is_ready) in [("alive", true), ("suspect", true), ("unreachable", false)] {

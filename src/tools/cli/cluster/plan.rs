@@ -8,7 +8,7 @@ use anyhow::ensure;
 use quorate_pki::Credentials;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
-use quorate_protocol::wire::{ChunkUsage, NodeStatus};
+use quorate_protocol::wire::{ChunkUsage, CopyRole, NodeStatus};
 use quorate_report::findings::{Observation, findings};
 use quorate_report::member_report::MemberReport;
 
@@ -136,7 +136,7 @@ fn verified_copies(layout: &Layout, next: &ClusterMetadata, reports: &BTreeMap<N
             .filter(|(node, report)| next.registry().removal(**node).is_none() && report.is_same_cluster(layout));
         alive
             .filter_map(|(_, report)| report.copy(partition))
-            .filter(|copy| copy.role == "owner" && !copy.unverified)
+            .filter(|copy| copy.role == CopyRole::Owner && !copy.unverified)
             .count()
     };
     let replicas = layout.replica_set_size();
