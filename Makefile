@@ -209,7 +209,7 @@ lint: deps-lint
 # The second command covers the code that is compiled only without `fault-injection`.
 clippy:
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
-	cargo clippy $(LOCKED) --package quorate-shard -- -D warnings
+	cargo clippy $(LOCKED) --package quorate-protocol --package quorate-shard -- -D warnings
 
 doc:
 	RUSTDOCFLAGS='-D warnings' cargo doc $(LOCKED) --workspace --no-deps

@@ -9,7 +9,7 @@ use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::membership::Membership;
 use quorate_protocol::purge::{PurgeEpoch, PurgeStatus};
-use quorate_protocol::ring::{ClusterMetadata, Layout};
+use quorate_protocol::ring::{ClusterMetadata, Layout, RemovedBy};
 use quorate_protocol::types::{Instant, NodeId, PartitionId, WallTime};
 use quorate_protocol::view::View;
 use quorate_shard::{Now, Shard};
@@ -171,6 +171,12 @@ impl SimNode {
 
     pub(crate) const fn is_degraded(&self) -> bool {
         self.degraded_at.is_some()
+    }
+
+    /// Returns whether the node has stored its own removal. It can never return, but runs until a member confirms that.
+    pub(crate) fn has_left(&self) -> bool {
+        self.removed
+            || self.metadata.registry().removal(self.view.me).is_some_and(|removal| removal.by == RemovedBy::Itself)
     }
 
     /// Returns the latest snapshot of the control thread, if the shards are running.

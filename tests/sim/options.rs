@@ -1004,7 +1004,11 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::WrongVerdicts
         | Fault::DelayClockSamples
         | Fault::StrandWrite
-        | Fault::LoseProposal => false,
+        | Fault::LoseProposal
+        | Fault::CrashAtWrite
+        | Fault::HangDisk
+        | Fault::RemovedSeed
+        | Fault::LoseMajorityAfterWriteOff => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

@@ -86,11 +86,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::NewCallerOnRetry => with_http_model(options, Model::Object),
         SimBug::UpdateAnyRevision => with_model(options, Model::Update),
         SimBug::LockAnyRevision => with_model(options, Model::Lock),
-        SimBug::Control(ControlBug::AnnounceAddressOnce) => {
-            with_faults(options, &[Fault::ChangeAddress], options.durability)
-        }
-        SimBug::Control(ControlBug::CompleteDespiteMajorityLoss) => crate::long_outages::expose_majority_loss(options),
-        SimBug::Control(_) => crate::removed_seed::expose(options),
+        SimBug::Control(bug) => control_scenario(options, bug),
         SimBug::WriteNewFormatEarly | SimBug::EnableBeforeAllPrepared | SimBug::SkipFormatGate => {
             with_faults(options, &[Fault::RollBack, Fault::ChangeTable], options.durability);
         }
@@ -133,6 +129,16 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
     if overrides.registers {
         options.remove_ordinary_clients();
         options.load.registers.duration_ms_max = 60_000;
+    }
+}
+
+fn control_scenario(options: &mut SimOptions, bug: ControlBug) {
+    match bug {
+        ControlBug::AnnounceAddressOnce => with_faults(options, &[Fault::ChangeAddress], options.durability),
+        ControlBug::CompleteDespiteMajorityLoss => crate::long_outages::expose_majority_loss(options),
+        ControlBug::OneSourceEndsQuarantine | ControlBug::QuarantinedMemberEndsQuarantine => {
+            crate::removed_seed::expose(options);
+        }
     }
 }
 

@@ -139,7 +139,7 @@ fn broken_rule(sim: &SimCluster, node_idx: u16, state: PurgeState) -> Option<Str
     if let Some(missed) = epochs_missed(sim, node_idx).min().filter(|missed| *missed >= WRITE_OFF_EPOCHS / 2) {
         return Some(format!("the others have excused it for {missed} epochs"));
     }
-    let is_member = |at: &u16| !sim.nodes[usize::from(*at)].removed && sim.declared_dead != Some(*at);
+    let is_member = |at: &u16| !sim.nodes[usize::from(*at)].has_left() && sim.declared_dead != Some(*at);
     // A member that has reported the previous epoch lags by one.
     let may_return = |at: &u16| *at != node_idx && (2..=WRITE_OFF_LAG).contains(&lag(sim, *at, state.epoch));
     let excused: Vec<u16> = (0..sim.options.nodes).filter(is_member).filter(may_return).collect();

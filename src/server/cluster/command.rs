@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_pki::Role;
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::control::{Bootstrap, Control, HealingDecision, PollOutcome, SeedState, Source, Sources};
+use quorate_protocol::control::{Bootstrap, Control, HealingDecision, PollRound, SeedState, Source, Sources};
 use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::purge::PurgeGossip;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Tables};
@@ -52,8 +52,8 @@ pub(crate) enum ControlCommand {
     LinkUp(NodeId),
     /// Recheck the gossip connections to other members, because one went up or down.
     LinksChanged,
-    /// Decide on healing after a round of polling. The list has the members that are suspect or unreachable.
-    Poll(Vec<NodeId>, PollOutcome),
+    /// Decide on healing after a round of polling.
+    Poll(PollRound),
     /// Commit that decision.
     CommitHealing(Box<HealingDecision>),
     /// Give that decision up, because its computation has panicked.

@@ -35,7 +35,7 @@ pub(super) fn log(event: ControlEvent, local: &LocalNode, auditor: &Arc<Auditor>
             tracing::error!(%member, "a member returned with a replaced or rolled-back data directory");
         }
         ControlEvent::ForeignMetadata => {
-            tracing::warn!("rejected the metadata of a cluster that was created separately")
+            tracing::warn!("rejected the metadata of a cluster that was created separately");
         }
         ControlEvent::UnsupportedMetadata(error) => tracing::warn!(%error, "rejected the cluster metadata"),
         // A node with a restored disk needs two announcements.

@@ -1,4 +1,4 @@
-//! The cluster's findings, for the metric `quorate_findings` and the log.
+//! The rounds in which the members are polled, for healing and for the findings in the metrics and the log.
 //!
 //! The first reachable member polls all members and derives the findings. The others fetch its counts, which have a
 //! bounded size, so a round takes a number of requests that is linear in the number of members. A status lists all
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use quorate_http::MemberQuery;
-use quorate_protocol::control::{PollOutcome, PollPlan};
+use quorate_protocol::control::{PollOutcome, PollPlan, PollRound};
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::ring::HealingInput;
 use quorate_protocol::types::NodeId;
@@ -40,13 +40,11 @@ pub(crate) async fn run(handles: Arc<NodeHandles>, cx: ControlContext) {
     let mut log = FindingLog::default();
     loop {
         tokio::time::sleep(handles.cluster.view().map_or(PAUSE_MIN, |view| pause(&view))).await;
-        let (counts, outcome) = match handles.cluster.view() {
-            Some(view) if is_connecting(&handles, &view) => (None, PollOutcome::Failed),
-            Some(view) => fetch_or_poll(&handles, &view).await,
-            None => {
-                let own = [MemberStatus::of_reporter(handles.status(), handles.local.config.advertise.clone())];
-                (Some(count(findings(&Observation::new(&own, &BTreeMap::new())))), PollOutcome::Failed)
-            }
+        let (counts, outcome) = if let Some(view) = handles.cluster.view() {
+            fetch_or_poll(&handles, &view).await
+        } else {
+            let own = [MemberStatus::of_reporter(handles.status(), handles.local.config.advertise.clone())];
+            (Some(count(findings(&Observation::new(&own, &BTreeMap::new())))), PollOutcome::Failed)
         };
         for FindingCount { first, count } in counts.iter().flat_map(|counts| log.select(counts, Instant::now())) {
             let Finding { kind, severity, summary, effect, remedies, .. } = first;
@@ -56,23 +54,16 @@ pub(crate) async fn run(handles: Arc<NodeHandles>, cx: ControlContext) {
         handles.findings.set(handles.local.id, counts, &outcome);
         let down = handles.peers.gossip().into_iter().flat_map(Gossip::down_for).map(|(node, _)| node).collect();
         // The rounds go on while the control thread waits for its disk, and it then decides nothing anyway.
-        drop(cx.commands.try_send(ControlCommand::Poll(down, outcome)));
+        let round = PollRound { ended_at: handles.local.clock.instant(), down, outcome };
+        drop(cx.commands.try_send(ControlCommand::Poll(round)));
     }
-}
-
-/// Returns whether the node has just started and still lacks links, so that it would take running members for down.
-fn is_connecting(handles: &NodeHandles, view: &View) -> bool {
-    let up = handles.peers.links().values().filter(|link| link.is_up()).count();
-    up + 1 < view.counted_members().count()
-        && handles.readiness.connecting_for(handles.local.clock.instant()) < CONNECT_GRACE
 }
 
 async fn fetch_or_poll(handles: &Arc<NodeHandles>, view: &Arc<View>) -> (Option<Vec<FindingCount>>, PollOutcome) {
     let is_alive =
         |node| handles.peers.gossip().and_then(|gossip| gossip.member_state(node)) == Some(MemberState::Alive);
-    let links = handles.peers.links();
-    let reachable = links.iter().filter(|(node, link)| link.is_up() && is_alive(**node)).map(|(node, _)| *node);
-    let plan = PollPlan::new(view.me, reachable);
+    let is_starting = handles.readiness.connecting_for(handles.local.clock.instant()) < CONNECT_GRACE;
+    let plan = PollPlan::new(view, &handles.peers.connected(), is_starting, is_alive);
     for node in plan.sources {
         let reply = member_queries::send(handles, node, MemberQuery::Findings).await;
         match reply.and_then(|reply| decode_reply(&reply.body).map_err(|error| error.to_string())) {

@@ -150,7 +150,7 @@ impl ControlDriver {
                 return self.reply(result, reply_tx).await;
             }
             ControlCommand::ChangeTable(author, change, reply_tx) => {
-                let checked = tables::check_change(&self.cx, &author, change);
+                let checked = tables::check_change(&self.cx, &author, &change);
                 let result = checked.and_then(|change| control.change_tables(now, change));
                 let (applied_tx, applied_rx) = oneshot::channel();
                 let finish = reserved_names::finish_change(self.cx.clone(), self.backend.clone(), applied_rx, reply_tx);
@@ -168,8 +168,8 @@ impl ControlDriver {
             ControlCommand::PurgeGossip(from, gossip) => control.handle_purge_gossip(now, from, gossip),
             ControlCommand::LinkUp(member) => control.handle_link_up(now, member),
             ControlCommand::LinksChanged => self.poll_links(),
-            ControlCommand::Poll(down, outcome) => {
-                if let Some(job) = control.handle_poll(now, &down, outcome) {
+            ControlCommand::Poll(round) => {
+                if let Some(job) = control.handle_poll(now, round) {
                     quorate_frontend::spawn(plan_healing(job, self.cx.commands.clone()));
                 }
             }
@@ -193,9 +193,7 @@ impl ControlDriver {
     }
 
     fn poll_links(&mut self) {
-        let links = self.cx.peers.links();
-        let connected = links.iter().filter(|(_, link)| link.is_up()).map(|(node, _)| *node);
-        self.control.set_links(self.cx.local.clock.now(), connected.collect());
+        self.control.set_links(self.cx.local.clock.now(), self.cx.peers.connected());
     }
 
     fn state(&self) -> NodeState {

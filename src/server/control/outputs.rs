@@ -1,9 +1,10 @@
 //! The execution of the outputs of the state machine.
 //!
-//! Writes run on a blocking thread, so that a slow disk cannot delay the replies to liveness probes.
+//! Once the shards have started, all writes run on a blocking thread, so that a slow disk cannot delay the replies to
+//! liveness probes.
 
 use quorate_protocol::control::{ControlOutput, ControlRecord, ControlRecords, ReportRound, StopReason};
-use quorate_protocol::ring::{ClusterMetadata, RemovedBy};
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{PartitionId, plural};
 use quorate_storage::{MetaError, Store};
 
@@ -95,10 +96,8 @@ impl ControlDriver {
                 self.has_left = true;
                 return Ok(());
             }
-            StopReason::Removed { by, metadata } => {
-                if by == RemovedBy::Itself {
-                    rejoin::offer_removal(&self.cx, &metadata).await;
-                }
+            StopReason::Removed { by, metadata, recipients } => {
+                rejoin::offer_removal(&self.cx, &metadata, &recipients).await;
                 NodeError::Removed { by, metadata: Box::new(ClusterMetadata::clone(&metadata)) }
             }
             StopReason::WrittenOff => NodeError::WrittenOff,

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use quorate_protocol::control::{SeedState, further_addresses};
 use quorate_protocol::ring::{ClusterMetadata, Member};
-use quorate_protocol::types::HostPort;
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{Kind, decode_control, encode_control};
 use tokio::sync::oneshot;
 
@@ -110,8 +110,8 @@ async fn query(cx: &ControlContext, address: &HostPort) -> Result<SeedState, Req
     Ok(SeedState::new(source, address.clone(), decode_control(&frame.body, "rejoin reply")?)?)
 }
 
-/// Sends the metadata with this node's own removal to every member, once. A member that has it refuses the connection.
-pub(super) async fn offer_removal(cx: &ControlContext, metadata: &ClusterMetadata) {
+/// Sends the metadata with this node's own removal to `recipients`, once. A member that has it refuses the connection.
+pub(super) async fn offer_removal(cx: &ControlContext, metadata: &ClusterMetadata, recipients: &[NodeId]) {
     let offer = async |member: &Member| -> Result<(), RequestError> {
         let rpc = dial_seed(cx, &member.address, CONNECT_TIMEOUT).await?;
         if rpc.peer().node() != Some(member.id) {
@@ -120,7 +120,8 @@ pub(super) async fn offer_removal(cx: &ControlContext, metadata: &ClusterMetadat
         rpc.call(Kind::Metadata, metadata.to_record().into(), CONNECT_TIMEOUT).await?;
         Ok(())
     };
-    for error in join_all(metadata.registry().members().map(offer)).await.into_iter().filter_map(Result::err) {
+    let recipients = metadata.registry().members().filter(|member| recipients.contains(&member.id));
+    for error in join_all(recipients.map(offer)).await.into_iter().filter_map(Result::err) {
         tracing::debug!(%error, "failed to send this node's removal to a member");
     }
 }

@@ -10,7 +10,7 @@ use quorate_transport::client_quota::within_fair_share;
 use crate::cluster::context::ControlContext;
 
 /// Returns the entries that apply a change of a table's settings, unless they were modified concurrently.
-pub(super) fn check_change(cx: &ControlContext, role: &Role, change: TableChange) -> Result<Tables, Failure> {
+pub(super) fn check_change(cx: &ControlContext, role: &Role, change: &TableChange) -> Result<Tables, Failure> {
     let (Role::Admin(author) | Role::Client(author)) = role else {
         return Err(Failure::new(FailureCode::NotAllowed, "nodes cannot change tables"));
     };

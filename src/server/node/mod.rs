@@ -1,4 +1,4 @@
-//! The lifecycle of a node, which consists of a control thread, an HTTP thread, one thread per shard and a store.
+//! The lifecycle of a node, which consists of a control thread, the HTTP threads, one thread per shard and a store.
 //!
 //! 1. Start: load the credentials, open the store, record the boot and bind the ports. On error, nothing keeps running.
 //! 2. Waiting: the control port accepts only administrators, until one sends `Create` or `Join`, or until the node
@@ -91,7 +91,7 @@ impl Node {
         }
     }
 
-    /// Returns whether the node has learned the cluster's current purge epoch. Until then, it rejects requests.
+    /// Returns whether the members have admitted the node to the current purge epoch. Until then, it rejects requests.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
         self.handles.cluster.is_admitted()

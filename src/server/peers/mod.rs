@@ -10,7 +10,7 @@
 //! | `peer_clocks` | The wall clock readings that members reported |
 //! | `queries` | Read-only requests to other members |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -162,13 +162,13 @@ impl Peers {
     pub(crate) fn send(&self, member: NodeId, message: &ControlMessage) {
         match message {
             ControlMessage::PurgeGossip(gossip) => {
-                self.send_request(member, (Kind::PurgeGossip, 0), encode_control(gossip))
+                self.send_request(member, (Kind::PurgeGossip, 0), encode_control(gossip));
             }
             ControlMessage::EpochCheck(check) => {
-                self.send_request(member, (Kind::EpochCheck, 1), encode_control(check))
+                self.send_request(member, (Kind::EpochCheck, 1), encode_control(check));
             }
             ControlMessage::Metadata(metadata) => {
-                self.send_request(member, (Kind::Metadata, 4), metadata.to_record().into())
+                self.send_request(member, (Kind::Metadata, 4), metadata.to_record().into());
             }
         }
     }
@@ -223,6 +223,11 @@ impl Peers {
     /// Returns the wall-clock time, corrected by the members' clocks if the local one is known to be wrong.
     pub(crate) fn corrected_time(&self) -> WallTime {
         self.clocks.corrected_wall_time(self.local.clock.now())
+    }
+
+    /// Returns the members to which the control link is up.
+    pub(crate) fn connected(&self) -> BTreeSet<NodeId> {
+        self.links().iter().filter(|(_, link)| link.is_up()).map(|(node, _)| *node).collect()
     }
 
     /// Returns whether the control links and the shard links to all other nodes of the roster are up.

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::control::{Bootstrap, ControlReport, HealingDecision, PollOutcome, ReportRound, SeedState};
+use quorate_protocol::control::{Bootstrap, ControlReport, HealingDecision, PollRound, ReportRound, SeedState};
 use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{Frame, Header, Kind, ReplicaHealth, decode_control, encode_control};
 
 use super::{Reply, operator, process_of, startup};
@@ -35,10 +34,7 @@ pub(crate) enum ControlInput {
         metadata: Arc<ClusterMetadata>,
     },
     Reports(ReportRound, Vec<ControlReport>),
-    Poll {
-        down: Vec<NodeId>,
-        outcome: PollOutcome,
-    },
+    Poll(PollRound),
     CommitHealing(Box<HealingDecision>),
     Rejoin(Vec<SeedState>),
     Confirmation(Box<SeedState>),
@@ -92,11 +88,11 @@ pub(super) fn apply(sim: &mut SimCluster, node_idx: u16, input: ControlInput) {
             }
             control.set_links(now, process.links.clone());
         }
-        ControlInput::Frame(message) => handle_frame(sim, node_idx, message),
+        ControlInput::Frame(message) => handle_frame(sim, node_idx, &message),
         ControlInput::Metadata { from, kind, metadata } => handle_metadata(sim, node_idx, from, kind, &metadata),
         ControlInput::Reports(round, reports) => control.handle_reports(now, round, &reports),
-        ControlInput::Poll { down, outcome } => {
-            if let Some(job) = control.handle_poll(now, &down, outcome) {
+        ControlInput::Poll(round) => {
+            if let Some(job) = control.handle_poll(now, round) {
                 let decision = job.run();
                 let delay = healing::record_decision(sim, node_idx, decision.layout());
                 super::submit_later(sim, node_idx, delay, ControlInput::CommitHealing(Box::new(decision)));
@@ -126,7 +122,7 @@ pub(super) fn apply(sim: &mut SimCluster, node_idx: u16, input: ControlInput) {
     }
 }
 
-fn handle_frame(sim: &mut SimCluster, node_idx: u16, message: ControlMessage) {
+fn handle_frame(sim: &mut SimCluster, node_idx: u16, message: &ControlMessage) {
     let from = node_id(sim.identity(message.from));
     let accepts_unknown = sim.options.bug == Some(SimBug::AcceptUnknownEpochs);
     let node = &mut sim.nodes[usize::from(node_idx)];
@@ -146,7 +142,7 @@ fn handle_frame(sim: &mut SimCluster, node_idx: u16, message: ControlMessage) {
             }
             let header = Header { kind: Kind::EpochCheckReply.as_u8(), ..frame.header };
             let bytes = Frame::new(header, encode_control(&reply)).to_bytes();
-            let reply = ControlMessage { from: message.to, to: message.from, is_response: true, bytes, ..message };
+            let reply = ControlMessage { from: message.to, to: message.from, is_response: true, bytes, ..*message };
             process.reply = Some(Reply::Frame(reply));
         }
         Some(Kind::EpochCheckReply) => {

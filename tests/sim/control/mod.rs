@@ -23,7 +23,9 @@ pub(crate) mod ticks;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use quorate_protocol::control::{Control, ControlOutput, ControlReport, ControlSnapshot, Poller, ReportRound};
+use quorate_protocol::control::{
+    Control, ControlOutput, ControlReport, ControlSnapshot, Poller, ReportRound, ShardUpdate,
+};
 use quorate_protocol::types::{BootGeneration, NodeId};
 
 pub(crate) use self::inputs::{ControlInput, MetadataKind};
@@ -48,6 +50,8 @@ pub(crate) struct ControlProcess {
     stalled_write: Option<ControlOutput>,
     /// The reply to the current input, which follows its outputs.
     reply: Option<Reply>,
+    /// The updates that wait for the start of the shards.
+    early_updates: Vec<ShardUpdate>,
     links: BTreeSet<NodeId>,
     /// The answers of the shards to the latest request for reports, while there is one.
     reports: Option<(ReportRound, BTreeMap<u16, ControlReport>)>,
@@ -88,7 +92,7 @@ fn run(sim: &mut SimCluster, node_idx: u16) {
                 process.stalled_write = Some(output);
                 return;
             }
-            outputs::execute(sim, node_idx, output);
+            outputs::execute(sim, node_idx, &output);
         } else if let Some(reply) = process.reply.take() {
             outputs::send_reply(sim, node_idx, reply);
         } else if let Some(input) = process.inbox.pop_front() {

@@ -83,9 +83,9 @@ pub(super) fn handle_stop(sim: &mut SimCluster, node_idx: u16, reason: &StopReas
             sim.stats.departures += 1;
             process::retire(sim, node_idx, "drained and left the cluster");
         }
-        StopReason::Removed { metadata, .. } => {
+        StopReason::Removed { metadata, recipients, .. } => {
             process::retire(sim, node_idx, "it was removed");
-            for node in (0..sim.options.nodes).filter(|other| metadata.registry().is_member(node_id(*other))) {
+            for node in (0..sim.options.nodes).filter(|other| recipients.contains(&node_id(*other))) {
                 let metadata = metadata.clone();
                 sim.events.push(
                     sim.now + MS,

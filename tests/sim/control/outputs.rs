@@ -28,17 +28,19 @@ use crate::{addresses, gossip, healing, links, long_outages, removed_seed, upgra
 const METADATA_DELAY_NS_MAX: u64 = 50 * MS;
 
 /// Executes one output. A crash point can stop the process before or after a write.
-pub(super) fn execute(sim: &mut SimCluster, node_idx: u16, output: ControlOutput) {
-    let crash = crash_points::take(sim, &output);
+pub(super) fn execute(sim: &mut SimCluster, node_idx: u16, output: &ControlOutput) {
+    let crash = crash_points::take(sim, output);
     if crash == Some(Moment::Before) {
-        return crash_points::crash(sim, node_idx, &output);
+        return crash_points::crash(sim, node_idx, output);
     }
     let disk = &mut sim.nodes[usize::from(node_idx)].disk;
-    match &output {
+    match output {
         ControlOutput::Persist(records) => persist(sim, node_idx, records),
         ControlOutput::RaiseFormat(level) => disk.boot_record.format_level = disk.boot_record.format_level.max(*level),
         ControlOutput::StoreReplicaConfigs(configs) => {
-            configs.iter().for_each(|(partition, config)| disk.put_replica_config(*partition, config));
+            for (partition, config) in configs {
+                disk.put_replica_config(*partition, config);
+            }
         }
         ControlOutput::CreatePartitions(partitions) => disk.create_partitions(partitions.iter().copied()),
         ControlOutput::DropItems => disk.drop_items(),
@@ -54,7 +56,7 @@ pub(super) fn execute(sim: &mut SimCluster, node_idx: u16, output: ControlOutput
         ControlOutput::Stop(reason) => operator::handle_stop(sim, node_idx, reason),
     }
     if crash == Some(Moment::After) {
-        crash_points::crash(sim, node_idx, &output);
+        crash_points::crash(sim, node_idx, output);
     }
 }
 
@@ -130,10 +132,17 @@ fn start_shards(sim: &mut SimCluster, node_idx: u16, is_new_disk: bool) {
         node.disk.bootstrap(&node.view.layout, node.view.me);
     }
     write_offs::record_verification(sim, node_idx, verification);
+    let updates = std::mem::take(&mut process_of(sim, node_idx).early_updates);
     process::start_shards(sim, node_idx, startup);
+    for update in &updates {
+        tell_shards(sim, node_idx, update);
+    }
 }
 
 fn tell_shards(sim: &mut SimCluster, node_idx: u16, update: &ShardUpdate) {
+    if !sim.nodes[usize::from(node_idx)].running {
+        return process_of(sim, node_idx).early_updates.push(update.clone());
+    }
     match *update {
         ShardUpdate::Verification(verification) => {
             write_offs::record_verification(sim, node_idx, verification);

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-use quorate_protocol::control::{PollOutcome, PollPlan};
+use quorate_protocol::control::{PollOutcome, PollPlan, PollRound};
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::ring::HealingInput;
 use quorate_protocol::settings::NodeSettings;
@@ -13,12 +13,15 @@ use quorate_shard::{DiskLevel, Shard};
 
 use super::{ControlInput, process_of, submit};
 use crate::cluster::SimCluster;
+use crate::event::MS;
 use crate::healing;
 use crate::network::LinkId;
 use crate::node::node_id;
 
 /// The setting `heal_after`, which is so short that many faults exceed it.
 const HEAL_AFTER: Duration = Duration::from_millis(500);
+/// The time for which a node waits for its links before it polls. The server waits for ten seconds.
+const CONNECT_GRACE_NS: u64 = 100 * MS;
 
 /// Runs one round of a node, unless it is stopped or paused.
 pub(crate) fn run_round(sim: &mut SimCluster, node_idx: u16) {
@@ -28,8 +31,10 @@ pub(crate) fn run_round(sim: &mut SimCluster, node_idx: u16) {
         return;
     }
     let me = node.view.me;
-    let is_alive = |member: &_| gossip.membership.state(*member) == Some(MemberState::Alive);
-    let plan = PollPlan::new(me, process.links.iter().copied().filter(is_alive));
+    let is_alive = |member| gossip.membership.state(member) == Some(MemberState::Alive);
+    let is_starting = sim.now < process.started_at + CONNECT_GRACE_NS;
+    let plan = PollPlan::new(&node.view, &process.links, is_starting, is_alive);
+    let ended_at = node.clocks(sim.now).instant;
     let has_result = |source: u16| {
         let node = &sim.nodes[usize::from(source)];
         let has_failed_disk = node.disk.failed_for(sim.now).is_some();
@@ -45,7 +50,7 @@ pub(crate) fn run_round(sim: &mut SimCluster, node_idx: u16) {
     };
     let down = gossip.down_since.keys().copied().collect();
     process_of(sim, node_idx).poller.record(me, &outcome);
-    submit(sim, node_idx, ControlInput::Poll { down, outcome });
+    submit(sim, node_idx, ControlInput::Poll(PollRound { ended_at, down, outcome }));
 }
 
 /// Returns whether a node answers the requests of `poller`.

@@ -53,6 +53,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, generation: BootGenerat
         inbox: VecDeque::new(),
         stalled_write: None,
         reply: None,
+        early_updates: Vec::new(),
         links: BTreeSet::new(),
         reports: None,
         is_handling_reports: false,

@@ -209,8 +209,9 @@ fn handle_failure(sim: &mut SimCluster, id: u64, failure: &Failure) {
         failure.code,
         FailureCode::BadInput | FailureCode::NotAllowed | FailureCode::Uninitialized | FailureCode::Unsupported
     );
-    // A node that is excused or has a replaced disk can be so far behind that the frame fence rejects what it forwards.
-    let is_intact = sim.nodes.get(usize::from(node - 1)).is_some_and(|node| !node.is_degraded());
+    // A node that is excused, has left or has a replaced disk can be so far behind that the frame fence rejects what it
+    // forwards.
+    let is_intact = sim.nodes.get(usize::from(node - 1)).is_some_and(|node| !node.is_degraded() && !node.has_left());
     if is_unexpected || failure.code == FailureCode::Stale && is_intact && !was_excused {
         let message = format!("operation {id} is valid but was rejected: {}", failure.message);
         sim.report_violation(Checker::Termination, message);

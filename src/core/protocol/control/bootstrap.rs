@@ -114,7 +114,11 @@ impl Control {
         let purge = self.purge_tracker(now, &metadata, origin, None).expect("only a stored record can be malformed");
         self.member = Some(MemberState { spec, metadata: Arc::new(metadata), purge, purge_state: None });
         self.flush_purge(now);
-        self.publish(|snapshot| snapshot.quarantine = Quarantine::new(sources));
+        let verification = self.epochs.verification();
+        self.publish(|snapshot| {
+            snapshot.verification = verification;
+            snapshot.quarantine = Quarantine::new(sources);
+        });
         self.start_shards(now, true);
         Ok(())
     }

@@ -7,11 +7,12 @@
 //! 3. It records its own permanent removal, and sends that to the members until one confirms it. Then it stops.
 
 use core::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::{
-    Control, ControlEvent, ControlOutput, ControlRecord, ControlRecords, ControlReport, ShardUpdate, StopReason,
+    Control, ControlEvent, ControlOutput, ControlRecord, ControlRecords, ControlReport, ShardUpdate, StopReason, others,
 };
 use crate::ring::{ClusterMetadata, Removal, RemovedBy};
 use crate::types::{Instant, NodeId, Now};
@@ -93,6 +94,17 @@ impl Control {
             return with_own_removal(&metadata, self.config.me);
         }
         metadata
+    }
+
+    /// Stops a process that has started with its removal by `by` in `metadata`.
+    pub(super) fn stop_after_removal(&mut self, by: RemovedBy, metadata: Arc<ClusterMetadata>) {
+        // A removed seed can forge this removal, in order to have the rest of its metadata delivered.
+        let is_confirmed = |member: &NodeId| self.snapshot.quarantine.check(Some(*member)).is_ok();
+        let recipients = match by {
+            RemovedBy::Itself => others(&metadata, self.config.me).filter(is_confirmed).collect(),
+            RemovedBy::Admin(_) => Vec::new(),
+        };
+        self.stop(StopReason::Removed { by, metadata, recipients });
     }
 
     fn is_leaving(&self, metadata: &ClusterMetadata) -> bool {

@@ -4,9 +4,9 @@
 
 use core::time::Duration;
 
-use super::{Control, ControlEvent, ControlOutput, PollOutcome};
+use super::{Control, ControlEvent, ControlOutput, PollOutcome, PollRound};
 use crate::ring::{HealingInput, Layout, MemberRegistry, OutStage, PollHistory, Roster};
-use crate::types::{Instant, NodeId, Now};
+use crate::types::{Instant, Now};
 
 /// The pause between two ticks after which a process counts as having been suspended.
 const SUSPENSION_MIN: Duration = Duration::from_secs(10);
@@ -19,19 +19,20 @@ pub(super) struct Healer {
     is_deciding: bool,
     /// The latest time at which this node was absent, and may have missed a wide outage, unless `history` has it.
     absent_at: Option<Instant>,
-    /// Whether another member has polled since the latest job began.
+    /// Whether this node has missed polls since the latest job began, for example because another member has made them.
     is_interrupted: bool,
     ticked_at: Option<Instant>,
 }
 
 impl Healer {
-    pub(super) const fn restart_wait(&mut self, now: Instant) {
+    const fn restart_wait(&mut self, now: Instant) {
         self.absent_at = Some(now);
     }
 
     pub(super) fn record_tick(&mut self, now: Instant) {
-        if self.ticked_at.replace(now).is_some_and(|then| now.since(then) > SUSPENSION_MIN) {
+        if self.ticked_at.replace(now).is_none_or(|then| now.since(then) > SUSPENSION_MIN) {
             self.restart_wait(now);
+            self.is_interrupted = true;
         }
     }
 }
@@ -69,11 +70,15 @@ impl HealingDecision {
 }
 
 impl Control {
-    /// Handles the end of a round of polling. `down` has the members that the failure detector does not consider alive.
-    pub fn handle_poll(&mut self, now: Now, down: &[NodeId], outcome: PollOutcome) -> Option<HealingJob> {
+    /// Handles the end of a round of polling.
+    pub fn handle_poll(&mut self, now: Now, PollRound { ended_at, down, outcome }: PollRound) -> Option<HealingJob> {
         let view = self.snapshot.view.as_ref()?;
         let healer = &mut self.healer;
         healer.record_tick(now.instant);
+        // Rounds queue up while the driver waits for its disk.
+        if now.instant.since(ended_at) > SUSPENSION_MIN {
+            return None;
+        }
         if 2 * view.counted_members().filter(|node| down.contains(node)).count() >= view.counted_members().count() {
             healer.restart_wait(now.instant);
         }

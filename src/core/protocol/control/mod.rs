@@ -15,13 +15,17 @@
 //! # From a node's death to its write-off
 //!
 //! 1. The failure detectors report the node as unreachable, and one member polls all others (`poller`).
-//! 2. After `heal_after`, that member commits a layout in which the node is *out* (`healer`, with the rules in
-//!    [`HealingInput`](crate::ring::HealingInput)). The layout spreads by gossip (`metadata`), and the shards rebuild
-//!    the node's copies.
+//! 2. After `heal_after`, 15 minutes by default, that member commits a layout in which the node is *out* (`healer`,
+//!    with the rules in [`HealingInput`](crate::ring::HealingInput)). The layout spreads by gossip (`metadata`), and
+//!    the shards rebuild the node's copies.
 //! 3. Once nothing moves, a further layout marks the node as *excused*, and purge epochs end without its report
 //!    (`purging`, with the rules in [`PurgeTracker`]).
-//! 4. After [`WRITE_OFF_EPOCHS`](crate::purge::WRITE_OFF_EPOCHS) such epochs, it is *written off*. If it returns, it
-//!    discards its data as soon as the others report complete copies (`purging`), and healing gives it a new share.
+//! 4. After [`WRITE_OFF_EPOCHS`](crate::purge::WRITE_OFF_EPOCHS) such epochs, each of which lasts at least a twelfth of
+//!    `purge_after`, it is *written off*. A third layout records that.
+//!
+//! A node that returns before its write-off keeps its data, and waits until the members have reinstated it. One that
+//! returns later discards its data as soon as the others report complete copies (`purging`). Healing then gives either
+//! a share of the partitions again.
 //!
 //! # Modules
 //!
@@ -53,6 +57,7 @@ mod rejoin;
 mod snapshot;
 mod verification;
 
+use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -66,7 +71,7 @@ pub use self::hooks::{ControlBug, Hooks};
 pub use self::output::{ControlEvent, ControlMessage, ControlOutput, ShardUpdate, StaleRemedy, StopReason};
 pub use self::policy_sync::PolicyStatus;
 use self::policy_sync::PolicySync;
-pub use self::poller::{PollOutcome, PollPlan, Poller};
+pub use self::poller::{PollOutcome, PollPlan, PollRound, Poller};
 pub use self::quarantine::{Quarantine, Source, Sources};
 pub use self::record::{ControlRecord, ControlRecords, RecordError};
 pub use self::rejoin::{SeedState, further_addresses};
@@ -75,9 +80,12 @@ use crate::epoch::{DiskStatus, EpochTracker, Verification};
 use crate::formats::FormatLevel;
 use crate::purge::{DiskOrigin, PurgeState, PurgeTracker};
 use crate::ring::{AddressAnnouncer, ClusterMetadata};
-use crate::types::{ClusterId, HostPort, NodeId, Now};
+use crate::types::{ClusterId, HostPort, Instant, NodeId, Now};
 use crate::view::View;
 use crate::wire::ClusterSpec;
+
+/// The interval at which a verified node checks whether a majority loss has ended, which can take days.
+const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The facts about a process that do not change while it runs.
 #[derive(Debug, Clone)]
@@ -130,6 +138,7 @@ pub struct Control {
     /// The members to which this node's control link is up.
     links: BTreeSet<NodeId>,
     report_round: ReportRound,
+    reports_requested_at: Instant,
     /// Whether the latest requested reports show a majority loss.
     has_majority_loss: bool,
     outputs: VecDeque<ControlOutput>,
@@ -164,6 +173,7 @@ impl Control {
             departure: Departure::new(now.instant, records),
             links: BTreeSet::new(),
             report_round: ReportRound::default(),
+            reports_requested_at: now.instant,
             has_majority_loss: false,
             outputs: VecDeque::new(),
             has_stopped: false,
@@ -196,7 +206,7 @@ impl Control {
             self.end_quarantine();
         }
         match metadata.registry().removal(self.config.me) {
-            Some(removal) => self.stop(StopReason::Removed { by: removal.by.clone(), metadata }),
+            Some(removal) => self.stop_after_removal(removal.by.clone(), metadata),
             None => self.start_shards(now, false),
         }
     }
@@ -208,14 +218,19 @@ impl Control {
         if self.member.is_none() {
             return;
         }
+        // The shards can take long to start, so the waits that follow a start begin with the first tick.
         self.healer.record_tick(now.instant);
+        self.policy_sync.record_tick(now.instant);
         self.announce_address(now);
         self.poll_links(now);
         self.epochs.handle_tick(now.instant, written);
         self.flush_epochs(now);
         self.publish_purge_summary(now);
         let is_departure_due = self.poll_departure(now);
-        if is_departure_due || self.has_majority_loss || self.snapshot.verification != Verification::Verified {
+        let is_loss_check_due =
+            self.has_majority_loss && now.instant.since(self.reports_requested_at) >= LOSS_CHECK_INTERVAL;
+        if is_departure_due || is_loss_check_due || self.snapshot.verification != Verification::Verified {
+            self.reports_requested_at = now.instant;
             self.emit(ControlOutput::RequestReports(self.report_round));
         }
     }
@@ -266,16 +281,15 @@ impl Control {
         let purge_state = member.purge_state;
         let view = Arc::new(View::new(self.config.me, &member.spec, &metadata));
         self.emit(ControlOutput::CreatePartitions(view.layout.owned_by(view.me).collect()));
+        // Requests follow the view, and a shard without the purge state would refuse them.
+        if purge_state.is_some() {
+            self.emit(ControlOutput::TellShards(ShardUpdate::Purge(purge_state)));
+        }
         self.publish(|snapshot| {
             snapshot.view = Some(view);
             snapshot.metadata = Some(metadata);
         });
         self.emit(ControlOutput::StartShards { is_new_disk });
-        if purge_state.is_some() {
-            self.tell_shards(ShardUpdate::Purge(purge_state));
-        }
-        self.healer.restart_wait(now.instant);
-        self.policy_sync.start(now.instant);
         self.poll_links(now);
     }
 

@@ -33,7 +33,7 @@ pub enum ControlOutput {
         /// Whether the data directory has belonged to no cluster before.
         is_new_disk: bool,
     },
-    /// Pass an update to every shard.
+    /// Pass an update to every shard. Before [`Self::StartShards`], it becomes their first input.
     TellShards(ShardUpdate),
     /// Ask every shard for a report that follows the earlier updates, and pass all of them to
     /// [`Control::handle_reports`](super::Control::handle_reports). The request is repeated if a shard does not answer.
@@ -102,13 +102,15 @@ pub enum ControlEvent {
 pub enum StopReason {
     /// The node has handed over all data, and another member has confirmed its removal.
     Left,
-    /// The node was removed before this process started. If it removed itself, it may have crashed before any member
-    /// learned of that, so the driver offers them the metadata once more.
+    /// The node was removed before this process started.
     Removed {
         /// The author of the removal.
         by: RemovedBy,
         /// The metadata with the removal.
         metadata: Arc<ClusterMetadata>,
+        /// The members to which the driver offers `metadata` once more. A node that has removed itself may have crashed
+        /// before any of them learned of that.
+        recipients: Vec<NodeId>,
     },
     /// The node was written off. It must start again, and then discards its data.
     WrittenOff,

@@ -31,14 +31,15 @@ pub struct PolicyStatus {
 /// The progress of a starting node in fetching the access policy of each other member.
 #[derive(Debug, Default)]
 pub(super) struct PolicySync {
-    started_at: Instant,
+    /// The time of the first tick.
+    started_at: Option<Instant>,
     requested_at: BTreeMap<NodeId, Instant>,
     merged: BTreeSet<NodeId>,
 }
 
 impl PolicySync {
-    pub(super) const fn start(&mut self, now: Instant) {
-        self.started_at = now;
+    pub(super) fn record_tick(&mut self, now: Instant) {
+        self.started_at.get_or_insert(now);
     }
 
     pub(super) fn record_merge(&mut self, member: NodeId) {
@@ -72,7 +73,8 @@ impl Control {
             // Nodes join with an empty policy, so a majority without any entry may consist only of new nodes.
             let needed = if metadata.access().is_empty() { counted().count() } else { majority };
             status.is_synchronized = status.merged >= needed;
-            status.is_suspended &= !status.is_synchronized && now.since(self.policy_sync.started_at) < SUSPENSION_MAX;
+            let is_overdue = self.policy_sync.started_at.is_some_and(|at| now.since(at) >= SUSPENSION_MAX);
+            status.is_suspended &= !status.is_synchronized && !is_overdue;
         }
         if status != self.snapshot.policy {
             self.publish(|snapshot| snapshot.policy = status);

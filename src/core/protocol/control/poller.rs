@@ -7,8 +7,11 @@
 //! A [`Poller`] is separate from [`Control`](super::Control), because the rounds must go on while that waits for a disk
 //! that hangs.
 
+use std::collections::BTreeSet;
+
 use crate::ring::HealingInput;
-use crate::types::NodeId;
+use crate::types::{Instant, NodeId};
+use crate::view::View;
 
 /// The number of members that a node asks for their result in one round. If they all fail, the node has none: polling
 /// instead would make every member poll every other.
@@ -24,15 +27,32 @@ pub struct PollPlan {
 }
 
 impl PollPlan {
-    /// Plans a round of the node `me`. `reachable` has the members that are connected and alive, in ascending order.
-    pub fn new(me: NodeId, reachable: impl IntoIterator<Item = NodeId>) -> Self {
+    /// Plans a round of a node whose control links to the members in `links` are up.
+    ///
+    /// A node that `is_starting` and still lacks links skips the round, because it would take running members for down.
+    pub fn new(view: &View, links: &BTreeSet<NodeId>, is_starting: bool, is_alive: impl Fn(NodeId) -> bool) -> Self {
+        if is_starting && links.len() + 1 < view.counted_members().count() {
+            return Self { sources: Vec::new(), may_poll: false };
+        }
         // A result cannot circulate after its author has stopped, because it passes only to higher IDs.
-        let sources: Vec<_> = reachable.into_iter().filter(|node| *node < me).take(SOURCES_MAX).collect();
+        let sources = links.range(..view.me).copied().filter(|node| is_alive(*node));
+        let sources: Vec<_> = sources.take(SOURCES_MAX).collect();
         Self { may_poll: sources.len() < SOURCES_MAX, sources }
     }
 }
 
-/// The end of a round.
+/// A round that has ended.
+#[derive(Debug, Clone)]
+pub struct PollRound {
+    /// The time at which it ended.
+    pub ended_at: Instant,
+    /// The members that the failure detector did not consider alive then.
+    pub down: Vec<NodeId>,
+    /// Its outcome.
+    pub outcome: PollOutcome,
+}
+
+/// The outcome of a round.
 #[derive(Debug, Clone)]
 pub enum PollOutcome {
     /// Another member had a result, and therefore decides on healing.

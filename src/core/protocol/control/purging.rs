@@ -114,7 +114,7 @@ impl Control {
                     has_new_state = true;
                 }
                 PurgeOutput::Send(to, gossip) => {
-                    self.emit(ControlOutput::Send(to, ControlMessage::PurgeGossip(gossip)))
+                    self.emit(ControlOutput::Send(to, ControlMessage::PurgeGossip(gossip)));
                 }
                 PurgeOutput::Stop(stale) => self.stop_with_stale_disk(stale),
                 PurgeOutput::Discard => self.stop(StopReason::WrittenOff),

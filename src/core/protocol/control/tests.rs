@@ -1,11 +1,9 @@
 //! Tests of the order of outputs, and of the rules that no run of the simulator is sure to reach.
 
-use core::time::Duration;
-
 use super::*;
 use crate::purge::{PurgeEpoch, ShardProgress};
 use crate::ring::{Layout, LayoutNode, MemberRegistry, RingParameters, Roster};
-use crate::types::{Durability, Instant, WallTime};
+use crate::types::{Durability, WallTime};
 use crate::wire::{CopyRole, CreateRequest, DiskEpoch, EpochCheckReply, decode_control, encode_control};
 
 const ME: NodeId = NodeId::new(1);
@@ -187,8 +185,40 @@ fn drained_node_sends_its_removal_at_once_and_offers_it_again_after_a_crash() {
     assert!(outputs.iter().any(|output| matches!(output, ControlOutput::Send(PEER, ControlMessage::Metadata(_)))));
 
     let outputs = Node::open(node.records).unwrap().outputs();
-    let Some(ControlOutput::Stop(StopReason::Removed { metadata, .. })) = outputs.last() else { panic!() };
-    assert!(metadata.registry().removal(ME).is_some());
+    let Some(ControlOutput::Stop(StopReason::Removed { metadata, recipients, .. })) = outputs.last() else { panic!() };
+    assert!(metadata.registry().removal(ME).is_some() && recipients.len() == 2);
+}
+
+#[test]
+fn i52_quarantined_node_offers_its_removal_only_to_its_sources() {
+    let mut node = Node::member();
+    node.drain(false);
+    node.records.insert(ControlRecord::Sources, encode_control(&Sources::from([(PEER, 0.into())])));
+    let outputs = Node::open(node.records).unwrap().outputs();
+    let Some(ControlOutput::Stop(StopReason::Removed { recipients, .. })) = outputs.last() else { panic!() };
+    assert_eq!(recipients, &[PEER]);
+}
+
+#[test]
+fn shards_get_the_purge_state_before_the_view_is_published() {
+    let outputs = Node::open(Node::member().records).unwrap().outputs();
+    let purge =
+        outputs.iter().position(|output| matches!(output, ControlOutput::TellShards(ShardUpdate::Purge(Some(_)))));
+    let view =
+        outputs.iter().position(|output| matches!(output, ControlOutput::Publish(snapshot) if snapshot.view.is_some()));
+    assert!(purge.unwrap() < view.unwrap());
+}
+
+#[test]
+fn slow_start_of_the_shards_does_not_shorten_the_suspension_of_the_policy() {
+    let mut node = Node::open(Node::member().records).unwrap();
+    node.now.instant = node.now.instant.after(Duration::from_secs(60));
+    for _ in 0..5 {
+        node.tick();
+        assert!(node.control.snapshot.policy.is_suspended);
+    }
+    node.tick();
+    assert!(!node.control.snapshot.policy.is_suspended);
 }
 
 #[test]

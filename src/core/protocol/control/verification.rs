@@ -47,11 +47,13 @@ impl Control {
             match output {
                 EpochOutput::Persist(kind, bytes) => self.persist(kind.into(), bytes),
                 EpochOutput::SendCheck(to, check) => {
-                    self.emit(ControlOutput::Send(to, ControlMessage::EpochCheck(check)))
+                    self.emit(ControlOutput::Send(to, ControlMessage::EpochCheck(check)));
                 }
                 EpochOutput::SetVerification(verification, reason) => {
                     self.emit(ControlOutput::Log(ControlEvent::Verification(verification, reason)));
-                    self.publish(|snapshot| snapshot.verification = verification);
+                    if self.member.is_some() {
+                        self.publish(|snapshot| snapshot.verification = verification);
+                    }
                     // A node without partitions is verified at once, and purging must learn of its loss first.
                     self.report_lost_disk(now);
                     self.tell_shards(ShardUpdate::Verification(verification));

@@ -19,7 +19,7 @@ use crate::wire::{WireError, decode_control, encode_control};
 /// epoch, clamped between this and `RESEND_INTERVAL_MAX`.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const RESEND_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// Age at which a member's last purge gossip is too old for status output, which then shows the member as unreachable.
+/// Age at which a member's last purge gossip no longer vouches for its copies. The status then shows it as unreachable.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of further purge epochs in which a node keeps reporting a disturbance.
 ///
@@ -156,7 +156,8 @@ struct PurgeRecord {
 }
 
 /// One node's state machine for deciding when tombstones can safely be removed. It starts the next purge epoch once all
-/// members have reported their repairs, and rejects a data directory that is old enough to resurrect deleted values.
+/// members that are not excused have reported their repairs, and rejects a data directory that is old enough to
+/// resurrect deleted values.
 ///
 /// Reports and disturbances are not stored. Instead, every process start counts as a disturbance, which also covers a
 /// crash between a repair and the report of it.

@@ -1,6 +1,7 @@
 //! The decision that purge epochs need not wait for an out node, and the record of its write-off.
 //!
-//! The stage in the layout only permits and reports. The rules that make it safe are in [`crate::purge`].
+//! The stage in the layout permits an excusal, and records a write-off, after which majorities of the members omit the
+//! node. The purge epochs decide both, and the rules that make them safe are in [`crate::purge`].
 
 use core::time::Duration;
 
