@@ -5,10 +5,13 @@ use std::fs;
 
 use quorate_client::AdminClient;
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::control::ControlRecord;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{Removal, RemovedBy, RingParameters, Roster};
+use quorate_protocol::types::Durability;
 use quorate_protocol::wire::ClusterSpec;
 
+use crate::disk_restore::open_store;
 use crate::formats::{call, member};
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::change;
@@ -224,6 +227,27 @@ fn concurrent_layout_does_not_readmit_a_removed_node() {
     cluster.as_app("put --table t k v").expect_code(0);
     change(&cluster, &["--timeout", "2s"]);
     assert_eq!(cluster.status(0)["nodes"].as_array().unwrap().len(), 2);
+}
+
+/// The edit of n3's disk stands for a crash between the write of its removal and the messages that announce it.
+#[test]
+#[ignore = "system"]
+fn node_that_crashed_after_its_own_removal_tells_the_members() {
+    let mut cluster = TestCluster::start(ClusterOptions { partitions: 4, ..ClusterOptions::SMALL });
+    let leaver = member(&cluster, 2).id;
+    let metadata_of = |cluster: &TestCluster, node| call(cluster, node, async |admin| admin.metadata().await).unwrap();
+    let metadata = metadata_of(&cluster, 2);
+    cluster.nodes[2].stop_cleanly();
+    let removal = Removal { by: RemovedBy::Itself, accept_loss: false };
+    let registry = metadata.registry().clone().with_removal(leaver, removal);
+    let removed = metadata.next(registry, metadata.layout().clone()).unwrap();
+    let store = open_store(cluster.path("n3"), Durability::Sync);
+    store.meta().put_record(ControlRecord::Metadata.as_str(), &removed.to_record()).unwrap();
+    store.close().unwrap();
+
+    cluster.nodes[2].start();
+    assert!(!cluster.nodes[2].wait().success(), "{}", cluster.nodes[2].log());
+    poll("n1 has the removal", || metadata_of(&cluster, 0).registry().is_member(leaver)).until(|is_member| !is_member);
 }
 
 /// n1 cannot tell this cluster from one that a removed n2 has made up. n3 stands for a member of the real one.

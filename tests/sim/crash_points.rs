@@ -13,6 +13,8 @@ use crate::rng::SimRng;
 
 /// The number of kinds of writes: one for each [`ControlRecord`], and the four outputs that write something else.
 pub const WRITE_KINDS: usize = ControlRecord::ALL.len() + 4;
+/// The kinds that a node writes only when it leaves or discards its items, which is often after the faults have ended.
+const RARE_KINDS: [usize; 2] = [ControlRecord::FeedClosed as usize, WRITE_KINDS - 1];
 
 /// The side of a write on which a process is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,12 +46,18 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
 pub(crate) fn add(sim: &mut SimCluster) {
     let rng = &mut sim.nemesis_rng;
     let kind = rng.index(WRITE_KINDS);
-    let point =
-        CrashPoint { kind, moment: rng.pick(&[Moment::Before, Moment::After]), skipped: rng.pick(&[0, 0, 1, 3]) };
+    let moment = rng.pick(&[Moment::Before, Moment::After]);
+    let skipped = rng.pick(&[0, 0, 1, 3]);
+    let point = CrashPoint { kind, moment, skipped: if RARE_KINDS.contains(&kind) { 0 } else { skipped } };
     // A node would otherwise crash at the same write again and again.
     if sim.crash_points.iter().all(|earlier| earlier.kind != kind) {
         sim.crash_points.push(point);
     }
+}
+
+/// Removes the crash points when the faults end, except those that would otherwise seldom be reached.
+pub(crate) fn end(sim: &mut SimCluster) {
+    sim.crash_points.retain(|point| RARE_KINDS.contains(&point.kind));
 }
 
 /// Returns whether `output` writes to the disk.

@@ -404,7 +404,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
     let clocks = sim.nodes.iter().map(|node| Hlc::at(node.clocks(sim.now).wall_time));
     sim.required_horizon = clocks.min().unwrap_or_default();
     sim.healed_at = sim.now;
-    sim.crash_points.clear();
+    crash_points::end(sim);
     removed_seed::end(sim);
     long_outages::heal(sim);
     sim.network.disable_faults();

@@ -173,11 +173,11 @@ pub(crate) fn restart(sim: &mut SimCluster, node_idx: u16) {
         sim.report_violation(Checker::Healing, message);
     }
     // This process has heard from the members only since its start. It tolerates one that lacks data.
-    let damaged =
+    let affected =
         members_with_majority_loss(sim, sim.nodes[at].process.as_ref().map_or(0, |process| process.started_at));
-    if damaged.len() > 1 {
+    if affected.len() > 1 {
         let message =
-            format!("n{} discards its data although {damaged:?} (0-based) have a majority loss", node_idx + 1);
+            format!("n{} discards its data although {affected:?} (0-based) have a majority loss", node_idx + 1);
         sim.report_violation(Checker::Healing, message);
     }
     sim.stats.discards += 1;
@@ -209,7 +209,7 @@ fn give_up_last_copies(sim: &mut SimCluster, node_idx: u16) {
         if (copies.len() == 1 || has_second_loss)
             && !item.is_forgotten(dot)
             && has_write(&sim.nodes[usize::from(node_idx)], item, dot)
-            && !others().any(|other| !other.removed && has_write(other, item, dot))
+            && !others().any(|other| !other.has_left() && has_write(other, item, dot))
         {
             lost.push((write, dot));
         }

@@ -46,7 +46,8 @@ pub(crate) async fn run(cx: ControlContext, backend: Arc<dyn Backend>) {
     }
 }
 
-/// Reserves the names that a change of settings has made due once it is applied, and replies with the settings of all tables.
+/// Reserves the names that a change of settings has made due once it is applied, and replies with the settings of all
+/// tables.
 pub(super) async fn finish_change(
     cx: ControlContext,
     backend: Arc<dyn Backend>,

@@ -255,7 +255,7 @@ pub(crate) fn check_coordinator(sim: &mut SimCluster, node_idx: u16, partition: 
     let has_failures = sim.options.nemesis.kinds != [Fault::ChangeLayout]
         || sim.options.network.garbage > 0
         || sim.stats.unreachable_verdicts > 0
-        || sim.nodes.iter().any(|node| node.removed || node.is_degraded());
+        || sim.nodes.iter().any(|node| node.has_left() || node.is_degraded());
     let Some(shard) = shard_of(&sim.nodes[usize::from(node_idx)], partition).filter(|_| !has_failures) else { return };
     let write = sim.oracle.newest_write.expect("the node has just coordinated a write");
     let was_tried = |owner: &NodeId| sim.oracle.sloppy_forwards.contains(&(write, node_idx, sim.index_of(*owner)));

@@ -116,7 +116,7 @@ pub(crate) fn observe_nodes(sim: &mut SimCluster) {
         let has_earlier_loss =
             history.future_members.contains(&node.view.me) && history.lost_until.contains_key(&node_idx);
         if node.is_degraded()
-            || node.removed
+            || node.has_left()
             || node.is_feed_log_off
             || matches!(verification, Some(Verification::Unsynced | Verification::Lost))
             || has_earlier_loss

@@ -31,7 +31,7 @@ fn i45_written_off_node_keeps_its_data_during_a_majority_loss() {
 #[test]
 #[ignore = "check"]
 fn healing_replaces_a_node_whose_disk_hangs() {
-    let stats = total(&run_passing(0..6, &Overrides { nodes: Some(5), healing: true, ..with_faults("HangDisk") }));
+    let stats = total(&run_passing(0..8, &Overrides { nodes: Some(5), ..with_faults("Outage,HangDisk") }));
     assert!(stats.layouts_without_failed_disk > 2, "{stats:?}");
 }
 
@@ -39,7 +39,7 @@ fn healing_replaces_a_node_whose_disk_hangs() {
 #[ignore = "check"]
 fn crash_at_each_kind_of_write_causes_no_violation() {
     let moves = Overrides { nodes: Some(5), watchers: Some(2), ..with_faults("CrashAtWrite,ChangeLayout,LoseDisk") };
-    let outages = Overrides { nodes: Some(5), healing: true, ..with_faults("CrashAtWrite,LongOutage") };
+    let outages = Overrides { nodes: Some(5), ..with_faults("CrashAtWrite,Outage,HangDisk") };
     let mut stats = total(&run_passing(0..8, &moves));
     stats.add(&total(&run_passing(0..8, &outages)));
     assert!(!stats.crashes_at_writes.contains(&0) && stats.departures > 0, "{stats:?}");

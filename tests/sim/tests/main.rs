@@ -122,7 +122,7 @@ const FIXED_SEEDS: std::ops::Range<u64> = 105..400;
 /// The number of fresh seeds per test run. They find common bugs; rare ones need `quorate-sim --soak`.
 const FRESH_SEED_COUNT: u64 = 100;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x9aa3_67b2_829b_ebbe;
+const OPTIONS_HASH: u64 = 0x70ff_8592_cefb_d9f5;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 

@@ -110,7 +110,7 @@ pub struct ControlConfig {
 pub struct ControlReport {
     /// Whether one of the shard's partitions may lack acknowledged writes.
     pub is_unverified: bool,
-    /// Whether a majority of the owners of one of its partitions has lost data, which nobody has accepted yet.
+    /// Whether a majority of the owners of one of its partitions has lost data, and no administrator accepts that.
     pub has_majority_loss: bool,
     /// Whether the node is leaving the cluster, and the shard has handed over all its data.
     pub has_left: bool,

@@ -129,7 +129,11 @@ impl Control {
         sources.insert(member, source.issued);
         let hooks = &self.config.hooks;
         // A member that is quarantined itself only repeats what the same sources have told it.
-        if *remembers_disk || hooks.has_bug(ControlBug::QuarantinedMemberEndsQuarantine) {
+        let mut is_independent = *remembers_disk;
+        if hooks.has_bug(ControlBug::QuarantinedMemberEndsQuarantine) {
+            is_independent = true;
+        }
+        if is_independent {
             sources = unless_majority(sources, &ClusterMetadata::clone(&ours).join(theirs.clone()), hooks);
         }
         self.set_sources(sources);

@@ -47,9 +47,10 @@ impl SeedState {
 /// Returns the members that the node `me` also asks in its attempt with this number, given the answers of its seeds.
 #[must_use]
 pub fn further_addresses(me: NodeId, states: &[SeedState], attempt: usize) -> Vec<HostPort> {
-    let Some(first) = states.first().filter(|_| states.iter().all(|state| !state.remembers_disk)) else {
+    if states.iter().any(|state| state.remembers_disk) {
         return Vec::new();
-    };
+    }
+    let Some(first) = states.first() else { return Vec::new() };
     let roster = first.metadata.roster();
     let batch = roster.members().chunks(OTHER_MEMBERS_MAX).cycle().nth(attempt).unwrap_or_default();
     batch.iter().filter(|member| member.id != me).map(|member| member.address.clone()).collect()

@@ -44,7 +44,7 @@ impl HealingInput {
                 purge: status.purge.as_ref().map_or_default(|purge| purge.status.clone()),
             }
         };
-        // While a change of the setting spreads, the most cautious value applies. A failed disk cannot store the change.
+        // While a change of the setting spreads, the most cautious value applies. A failed disk cannot store it.
         let has_disk = |status: &&NodeStatus| status.health.disk_failed_for.is_none();
         let is_any_working = statuses().any(|status| has_disk(&status));
         let heal_after = statuses()
