@@ -193,7 +193,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Purge(PurgeBug::DiscardBeforeWriteOff), &[Checker::Healing], 0, 200),
     (SimBug::Purge(PurgeBug::ReturnAfterWriteOff), &[Checker::Deletes], 0, 200),
     (SimBug::Purge(PurgeBug::AdmitByOneMember), &[Checker::Healing], 11, 200),
-    (SimBug::Purge(PurgeBug::KeepOwnExcused), &[Checker::Healing], 134, 200),
+    (SimBug::Purge(PurgeBug::KeepOwnExcused), &[Checker::Healing], 396, 500),
     (SimBug::Control(ControlBug::CompleteDespiteMajorityLoss), &[Checker::Healing], 0, 60),
     (SimBug::Shard(InjectedBug::DropPinnedPartition), &[Checker::Pins], 0, 60),
     // I52 (removed seeds reach no member).

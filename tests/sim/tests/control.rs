@@ -39,8 +39,8 @@ fn healing_replaces_a_node_whose_disk_hangs() {
 #[ignore = "check"]
 fn crash_at_each_kind_of_write_causes_no_violation() {
     let moves = Overrides { nodes: Some(5), watchers: Some(2), ..with_faults("CrashAtWrite,ChangeLayout,LoseDisk") };
-    let outages = Overrides { nodes: Some(5), ..with_faults("CrashAtWrite,Outage,HangDisk") };
+    let outages = Overrides { nodes: Some(6), ..with_faults("CrashAtWrite,LongOutage") };
     let mut stats = total(&run_passing(0..8, &moves));
-    stats.add(&total(&run_passing(0..8, &outages)));
+    stats.add(&total(&run_passing(0..16, &outages)));
     assert!(!stats.crashes_at_writes.contains(&0) && stats.departures > 0, "{stats:?}");
 }
