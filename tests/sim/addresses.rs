@@ -47,6 +47,10 @@ pub(crate) fn is_known(sim: &SimCluster, route: LinkId) -> bool {
 
 /// Restarts a node on a random address. If another node has that address, the two swap.
 pub(crate) fn change(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+    // A node that has crashed during the creation of the cluster needs the address with which it is listed.
+    if sim.nodes.iter().any(|node| !node.has_joined) {
+        return;
+    }
     let old = sim.addresses[usize::from(node_idx)].current.clone();
     let offset = u16::try_from(sim.address_rng.below(2 * u64::from(sim.options.nodes))).expect("at most 50 nodes");
     let new = nth_address(offset);

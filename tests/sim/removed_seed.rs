@@ -110,8 +110,12 @@ fn empty_disk(sim: &mut SimCluster, node_idx: u16, reason: &str) {
 
 /// Ends the fault: the operator corrects the seeds, and empties the disks of the misled nodes.
 pub(crate) fn end(sim: &mut SimCluster) {
-    for node_idx in sim.removed_seed.take().into_iter().flat_map(|state| state.misled) {
-        empty_disk(sim, node_idx, "it has been misled, and is emptied");
+    let Some(RemovedSeed { victims, misled, .. }) = sim.removed_seed.take() else { return };
+    for node_idx in victims {
+        // The answer of the removed seed may be on its way to a node that has not rejoined.
+        if misled.contains(&node_idx) || !sim.nodes[usize::from(node_idx)].running {
+            empty_disk(sim, node_idx, "it may have been misled, and is emptied");
+        }
     }
 }
 
