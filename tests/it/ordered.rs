@@ -132,6 +132,8 @@ fn i34_scans_equal_a_sorted_map_during_kills_and_moves() {
         let now = progress(&cluster);
         if now["done"] == true { Ok(()) } else { Err(now.to_string()) }
     });
+    // The moves can finish without the node that was restarted last, but a quorum will need it.
+    cluster.wait_all_ready();
     cluster.nodes[0].kill();
     model.write_and_scan(10);
 }
