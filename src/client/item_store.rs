@@ -200,6 +200,10 @@ impl FeedStore for ClientItemStore {
 }
 
 impl RegisterStore for ClientItemStore {
+    fn enables(&self, fix: GatedFix) -> bool {
+        self.shared.map().formats.enables(fix)
+    }
+
     async fn send_update(
         &self,
         request: &UpdateRequest,

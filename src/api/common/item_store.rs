@@ -327,6 +327,10 @@ impl RegisterStore for NodeItemStore {
         share_get(&self.with_timeout(timeout).with_shared_timeout(), address, timeout / 2).await
     }
 
+    fn enables(&self, fix: GatedFix) -> bool {
+        self.shards.backend.view().is_some_and(|view| view.formats.enables(fix))
+    }
+
     async fn guess(&self, address: &Address) -> Option<GetReply> {
         let reply = self.recorded(self.shards.guess(&self.client, address)).await?;
         self.charge_item(reply).ok()

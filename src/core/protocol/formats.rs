@@ -105,10 +105,16 @@ pub enum GatedFix {
     MetricsGrant,
     /// A watch cursor lists the write-offs that it has counted as losses.
     WrittenOffLogs,
+    /// One write of an object's head removes many versions.
+    BatchedRemovals,
+    /// A new object takes its extent from a reservation, instead of writing an upload record.
+    ReservedExtents,
+    /// A coordinator offers a put to the other owners, instead of reading from them first.
+    OfferedPuts,
 }
 
 impl GatedFix {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 10] = [
         Self::Witness,
         Self::LastTouch,
         Self::ForwardedDeadline,
@@ -116,6 +122,9 @@ impl GatedFix {
         Self::UpdateFingerprint,
         Self::MetricsGrant,
         Self::WrittenOffLogs,
+        Self::BatchedRemovals,
+        Self::ReservedExtents,
+        Self::OfferedPuts,
     ];
 
     /// Returns the level whose formats the fix needs.
@@ -135,6 +144,9 @@ impl GatedFix {
             Self::UpdateFingerprint => "an update that reuses a write ID is refused",
             Self::MetricsGrant => "metrics can be granted without any data",
             Self::WrittenOffLogs => "a watch does not wait for a node that is written off",
+            Self::BatchedRemovals => "many versions of an object are deleted together",
+            Self::ReservedExtents => "a small object is stored in fewer rounds",
+            Self::OfferedPuts => "a put takes one round",
         }
     }
 }

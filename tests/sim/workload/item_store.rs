@@ -21,6 +21,7 @@ use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, Wr
 use quorate_model::row::CellError;
 use quorate_model::scan::ScanError;
 use quorate_model::snapshot::{PinStore, SnapshotReader};
+use quorate_protocol::formats::{ClusterFormats, GatedFix};
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, PartitionId, Strictness, WallTime, WriteId};
@@ -174,6 +175,8 @@ pub(super) struct StoreState {
     instant: Instant,
     wall_time: WallTime,
     rng: SimRng,
+    /// The format levels that the store's process knows.
+    pub(super) formats: ClusterFormats,
     /// The order of listings, if the store's tasks list tables.
     pub(super) scan_order: Option<ScanOrder>,
     /// The properties of the cluster, if the store's tasks watch tables.
@@ -219,6 +222,7 @@ impl SimItemStore {
             instant: Instant::default(),
             wall_time: WallTime::default(),
             rng: SimRng::new(seed, "names"),
+            formats: ClusterFormats::default(),
             scan_order: None,
             feed_cluster: None,
             write_time_max: Duration::ZERO,
@@ -537,6 +541,10 @@ impl RegisterStore for SimItemStore {
             ItemResponse::Update(result) => result,
             other => unreachable!("an update was answered with {other:?}"),
         }
+    }
+
+    fn enables(&self, fix: GatedFix) -> bool {
+        self.state().formats.enables(fix)
     }
 
     async fn guess(&self, address: &Address) -> Option<GetReply> {

@@ -21,6 +21,7 @@ mod wakeups;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
 use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, Instant, WallTime, WriteId};
 use quorate_protocol::wire::{
@@ -78,6 +79,11 @@ pub trait RegisterStore: ItemStore {
     /// default, it runs to its end, because the process may be about to exit.
     fn run_cleanup(&self, cleanup: impl Future<Output = ()> + Send + 'static) -> impl Future<Output = ()> + Send {
         cleanup
+    }
+
+    /// Returns whether the cluster has enabled the formats of `fix`. By default, it has enabled none.
+    fn enables(&self, _fix: GatedFix) -> bool {
+        false
     }
 
     /// Returns the state that all clones of this store share.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::stripe_position;
 use quorate_protocol::ring::KeyHash;
@@ -58,6 +59,8 @@ struct MemoryState {
     repeats_update: bool,
     /// The number of requests that may still execute before the others stall.
     requests_left: Option<usize>,
+    /// Whether the cluster has not enabled the latest formats yet.
+    has_old_formats: bool,
     stalled: Vec<Waker>,
     /// The link between sites. Without one, requests take no time, and sleeping advances the clock.
     link: Option<Link>,
@@ -285,6 +288,10 @@ impl MemoryState {
 }
 
 impl RegisterStore for MemoryStore {
+    fn enables(&self, _fix: GatedFix) -> bool {
+        !self.state().has_old_formats
+    }
+
     async fn send_update(&self, request: &UpdateRequest, _: Attempt) -> Result<UpdateReply, WriteError<MemoryError>> {
         // A coordinator holds the ballot of an item that it has written before.
         let is_new = !self.state().items.contains_key(&request.address);
