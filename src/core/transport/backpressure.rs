@@ -3,8 +3,8 @@
 //! The inbox's owner closes a [`ReadGate`], which pauses the readers. The QUIC flow control window then fills, followed
 //! by the peer's send queue, and further sends fail immediately. Every buffer on the way is bounded.
 //!
-//! Frames that were already read are still delivered, so an inbox must accept one more batch (32 chunks of one packet
-//! each) per reader after it closes the gate.
+//! Frames that were already read are still delivered, so an inbox must accept one more batch (about 200 KiB) per
+//! reader after it closes the gate.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::backpressure::ReadGate;
 use crate::frame_stream::{
     BacklogDetector, BulkWriter, FrameSender, NormalWriter, ReadControl, SendError, SendQueueReceiver, StreamClass,
-    WeakSender, bulk_announcement, read_frames,
+    StreamReader, WeakSender, bulk_announcement, read_frames,
 };
 use crate::server_session::check_supported;
 use crate::session::{Peer, Session};
@@ -55,6 +55,8 @@ pub struct ClientSession {
     frame_bytes_max: usize,
     streams: [(quinn::SendStream, quinn::RecvStream, SendQueueReceiver); 2],
     normal: WeakSender,
+    /// The size of the `Hello` that precedes the replies on the normal stream.
+    hello_bytes: u64,
     lifetime: SessionLifetime,
 }
 
@@ -104,8 +106,15 @@ impl Session {
         let lifetime = SessionLifetime::start(&self.peer, quinn::Side::Client, self.reloads);
         let peer = self.peer;
         let purpose = self.options.purpose;
-        let client_session =
-            ClientSession { peer, purpose, frame_bytes_max, streams, normal: normal.downgrade(), lifetime };
+        let client_session = ClientSession {
+            peer,
+            purpose,
+            frame_bytes_max,
+            streams,
+            normal: normal.downgrade(),
+            hello_bytes: self.hello_bytes,
+            lifetime,
+        };
         Ok((SessionSenders { normal, bulk }, client_session))
     }
 }
@@ -131,7 +140,7 @@ impl ClientSession {
         stats: Arc<TransportStats>,
         handler: &impl ReplyHandler,
     ) -> SessionError {
-        let Self { peer, purpose, frame_bytes_max, streams, normal, lifetime } = self;
+        let Self { peer, purpose, frame_bytes_max, streams, normal, hello_bytes, lifetime } = self;
         let _tracked = stats.track(&peer);
         let run = async |task| match task {
             ClientTask::Write(StreamClass::Bulk, stream, queue) => {
@@ -152,6 +161,8 @@ impl ClientSession {
                         handler.on_link_event(LinkEvent::Receiving);
                     }
                 };
+                let offset = if class == StreamClass::Normal { hello_bytes } else { 0 };
+                let stream = StreamReader::new(stream, offset, peer.receive_window());
                 read_frames(peer.connection(), stream, decoder, control, on_frame, on_read).await?;
                 Ok(ClientTaskOutcome::ReaderDone)
             }

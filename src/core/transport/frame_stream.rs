@@ -24,6 +24,8 @@
 mod bulk;
 pub(crate) mod normal;
 mod queued_frame;
+mod reader;
+mod receive_window;
 mod unacked;
 mod window;
 
@@ -42,6 +44,8 @@ use tokio::time::Instant;
 pub(crate) use self::bulk::BulkWriter;
 pub(crate) use self::normal::NormalWriter;
 use self::queued_frame::QueuedFrame;
+pub(crate) use self::reader::StreamReader;
+pub(crate) use self::receive_window::ReceiveWindow;
 use self::unacked::UnackedBytes;
 pub(crate) use self::window::SharedWindow;
 use crate::backpressure::ReadGate;
@@ -68,7 +72,7 @@ const UNCHARGED_BYTES: usize = 128 * 1024;
 pub(crate) const ANNOUNCEMENT_CORRELATION: u64 = u64::MAX - 1;
 /// Time after which a peer that reads no replies is disconnected, to free the memory that the queued replies occupy.
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of chunks per stream read. A chunk is the stream data of one packet, at most 6,500 bytes.
+/// Maximum number of chunks per stream read. A chunk is usually the stream data of one packet.
 const CHUNKS_MAX: usize = 32;
 /// Number of frames that a reader delivers before it yields: about 100 us of work, so that packets are acknowledged in
 /// time.
@@ -468,7 +472,7 @@ impl BacklogDetector {
 /// Reads frames until the peer finishes the stream.
 pub(crate) async fn read_frames(
     connection: &quinn::Connection,
-    mut stream: quinn::RecvStream,
+    mut stream: StreamReader<'_>,
     mut decoder: FrameDecoder,
     mut control: ReadControl<'_>,
     mut on_frame: impl FnMut(Frame) -> Result<(), SessionError>,
@@ -477,7 +481,7 @@ pub(crate) async fn read_frames(
     let mut chunks: [Bytes; CHUNKS_MAX] = std::array::from_fn(|_| Bytes::new());
     let mut delivered = 0;
     loop {
-        control.wait_ready(connection).await?;
+        stream.buffer_during(control.wait_ready(connection)).await?;
         let Some(count) = control.read(&mut stream, &mut chunks).await? else { break };
         decoder.extend_chunks(&chunks[..count]);
         let bytes = chunks[..count].iter().map(Bytes::len).sum();
@@ -491,7 +495,7 @@ pub(crate) async fn read_frames(
         control.update_partial_frame(&mut decoder, delivered > before)?;
         if delivered >= FRAMES_PER_TURN {
             delivered = 0;
-            tokio::task::yield_now().await;
+            stream.buffer_during(tokio::task::yield_now()).await;
         }
     }
     if decoder.is_mid_frame() { Err(WireError::Truncated("body").into()) } else { Ok(()) }
@@ -528,21 +532,21 @@ impl<'a> ReadControl<'a> {
     /// stream.
     async fn read(
         &mut self,
-        stream: &mut quinn::RecvStream,
+        stream: &mut StreamReader<'_>,
         chunks: &mut [Bytes],
     ) -> Result<Option<usize>, SessionError> {
         while let Some((deadline, partial_frame)) =
             self.partial_frame.as_mut().and_then(|partial_frame| Some((partial_frame.deadline()?, partial_frame)))
         {
-            match tokio::time::timeout_at(deadline, stream.read_chunks(chunks)).await {
-                Ok(read) => return read.map_err(read_error),
+            match tokio::time::timeout_at(deadline, stream.read(chunks)).await {
+                Ok(read) => return read,
                 // Another paused stream may be using the entire connection window, which would prevent the peer from
                 // sending.
                 Err(_) if self.gate.is_some_and(|gate| !gate.is_open()) => partial_frame.reset_deadline(),
                 Err(_) => return Err(partial_frame.timeout_error()),
             }
         }
-        stream.read_chunks(chunks).await.map_err(read_error)
+        stream.read(chunks).await
     }
 
     /// Reserves memory for a partially received frame, or replies with `Overloaded` if the client's quota is exhausted.

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Buf;
-use quinn::{Connection, RecvStream, SendStream};
+use quinn::{Connection, RecvStream, SendStream, Side};
 use quorate_pki::tls::SERVER_NAME;
 use quorate_pki::{Identity, PeerError, Role};
 use quorate_protocol::ring::LayoutId;
@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::frame_stream;
 use crate::session::{Peer, PeerCertificate, Session, SessionOptions, SessionQuotas};
 use crate::session_error::SessionError;
-use crate::settings::{ConnectionPurpose, enlarge_windows};
+use crate::settings::{ConnectionPurpose, enlarge_windows, initial_windows};
 use crate::stats::{TransportEvent, TransportStats};
 
 /// Maximum size in bytes of the `Hello` handshake frame. Enough for 1,000 shard ports, yet small because the peer is
@@ -86,21 +86,22 @@ async fn accept_uncounted(
         let identity = certificate.identity.clone();
         policy.authorize(&identity).map_err(SessionError::Unauthorized)?;
         let (mut send, mut receive) = connection.accept_bi().await?;
-        let (header, hello) = read_hello(&mut receive).await?;
+        let ReceivedHello { header, hello, bytes } = read_hello(&mut receive).await?;
         let our_hello = &hello_for(&identity.role, our_hello);
         let version = negotiate(our_hello, &hello, &identity)?;
         policy.authorize_hello(&identity, &hello, connection.remote_address()).map_err(SessionError::Unauthorized)?;
         write_hello(&mut send, our_hello, options.purpose).await?;
-        Ok((Peer::new(connection.clone(), certificate, hello, version), header, send, receive))
+        let (window, _) = initial_windows(options.purpose, Side::Server);
+        Ok((Peer::new(connection.clone(), window, certificate, hello, version), header, send, receive, bytes))
     };
-    let (peer, header, send, receive) =
+    let (peer, header, send, receive, hello_bytes) =
         await_handshake(&connection, expires_at, options.handshake_timeout, handshake).await?;
     if peer.node().is_some() {
         enlarge_windows(&peer, options.purpose);
     } else if header.is_data_session() {
         options.purpose = ConnectionPurpose::Data;
     }
-    Ok(Session { peer, options, send, receive, quotas: SessionQuotas::default(), reloads: None })
+    Ok(Session { peer, options, send, receive, hello_bytes, quotas: SessionQuotas::default(), reloads: None })
 }
 
 /// Adapts a node's `Hello` to the peer's role. A format level raises the lowest version only for other nodes.
@@ -134,13 +135,15 @@ pub async fn connect(
         let identity = certificate.identity.clone();
         let (mut send, mut receive) = connection.open_bi().await?;
         write_hello(&mut send, our_hello, options.purpose).await?;
-        let (_, hello) = read_hello(&mut receive).await?;
+        let ReceivedHello { hello, bytes, .. } = read_hello(&mut receive).await?;
         let version = negotiate(our_hello, &hello, &identity)?;
         check_expected(expected, &identity)?;
-        Ok((Peer::new(connection.clone(), certificate, hello, version), send, receive))
+        let (window, _) = initial_windows(options.purpose, Side::Client);
+        Ok((Peer::new(connection.clone(), window, certificate, hello, version), send, receive, bytes))
     };
-    let (peer, send, receive) = await_handshake(&connection, expires_at, options.handshake_timeout, handshake).await?;
-    Ok(Session { peer, options, send, receive, quotas: SessionQuotas::default(), reloads: None })
+    let (peer, send, receive, hello_bytes) =
+        await_handshake(&connection, expires_at, options.handshake_timeout, handshake).await?;
+    Ok(Session { peer, options, send, receive, hello_bytes, quotas: SessionQuotas::default(), reloads: None })
 }
 
 /// Runs `handshake` until `expires_at`. On failure, closes the connection with the error as the reason.
@@ -167,8 +170,15 @@ async fn write_hello(send: &mut SendStream, hello: &Hello, purpose: ConnectionPu
     })
 }
 
+/// A peer's `Hello` with the header and the size of its frame.
+struct ReceivedHello {
+    header: Header,
+    hello: Hello,
+    bytes: u64,
+}
+
 /// Reads the `Hello` frame without consuming any bytes of the next frame.
-async fn read_hello(receive: &mut RecvStream) -> Result<(Header, Hello), SessionError> {
+async fn read_hello(receive: &mut RecvStream) -> Result<ReceivedHello, SessionError> {
     let mut length = [0; LENGTH_BYTES];
     receive.read_exact(&mut length).await.map_err(read_error)?;
     let mut decoder = FrameDecoder::new(HELLO_BYTES_MAX);
@@ -182,7 +192,11 @@ async fn read_hello(receive: &mut RecvStream) -> Result<(Header, Hello), Session
     decoder.extend(&rest);
     let frame = decoder.next_frame()?.ok_or(WireError::Truncated("hello"))?;
     match frame.kind() {
-        Some(Kind::Hello) => Ok((frame.header, Hello::decode(&frame.body)?)),
+        Some(Kind::Hello) => Ok(ReceivedHello {
+            header: frame.header,
+            hello: Hello::decode(&frame.body)?,
+            bytes: (LENGTH_BYTES + bytes) as u64,
+        }),
         _ => Err(SessionError::NotHello(frame.header.kind)),
     }
 }

@@ -41,7 +41,7 @@
 //! | [`close_code`] | Connection close codes, with descriptions for operators |
 //! | [`link`], `backoff` | A client session that reconnects automatically, and its retry delays |
 //! | `rpc`, `rpc_client` | The table of requests in flight, and calls over one session |
-//! | [`frame_stream`] | A stream of frames: send queue, writers and reader |
+//! | [`frame_stream`] | A stream of frames: send queue, writers, reader and receive window |
 //! | `partial_frame` | Memory and time limits for partially received client frames |
 //! | [`backpressure`] | [`ReadGate`], which pauses readers |
 //! | [`memory_budget`] | The memory budgets and pools of all APIs |

@@ -14,7 +14,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, 
 use crate::backpressure::ReadGate;
 use crate::frame_stream::{
     ANNOUNCEMENT_CORRELATION, BulkWriter, FrameSender, NormalWriter, ReadControl, ReadProgress, SendError,
-    SendQueueReceiver, SharedWindow, StreamClass, WeakSender, read_frames,
+    SendQueueReceiver, SharedWindow, StreamClass, StreamReader, WeakSender, read_frames,
 };
 use crate::memory_budget::ClientQuota;
 use crate::partial_frame::PartialFrame;
@@ -92,6 +92,8 @@ struct ServerSession<H> {
     quotas: SessionQuotas,
     /// The send queue of the first stream.
     normal: WeakSender,
+    /// The size of the `Hello` that precedes the requests on the first stream.
+    hello_bytes: u64,
     receive_window: SharedWindow,
     send_window: SharedWindow,
 }
@@ -127,6 +129,7 @@ impl Session {
             handler,
             quotas,
             normal,
+            hello_bytes: self.hello_bytes,
             receive_window,
             send_window,
         };
@@ -182,13 +185,15 @@ impl<H: RequestHandler> ServerSession<H> {
         let is_first = self.normal.upgrade().is_some_and(|normal| normal.same_stream(&sender));
         let on_read = |read: ReadProgress| {
             if !is_first && let Some(size) = self.receive_window.record(read.bytes, self.peer.link_stats().min_rtt) {
-                self.peer.connection().set_receive_window(size.into());
+                self.peer.receive_window().resize(size);
             }
         };
         let partial_frame = self.quotas.partial_frames.clone().map(PartialFrame::new);
         let control =
             ReadControl { gate: self.gate.as_ref(), replies: Some(&sender), by_size: Some(&by_size), partial_frame };
         let decoder = FrameDecoder::new(self.frame_bytes_max);
+        let offset = if stream.id().index() == 0 { self.hello_bytes } else { 0 };
+        let stream = StreamReader::new(stream, offset, self.peer.receive_window());
         read_frames(self.peer.connection(), stream, decoder, control, on_frame, on_read).await
     }
 

@@ -18,7 +18,7 @@ use rustls_pki_types::CertificateDer;
 
 use crate::close_code::{CloseCode, close};
 use crate::congestion::LinkMeter;
-use crate::frame_stream::SendError;
+use crate::frame_stream::{ReceiveWindow, SendError};
 use crate::memory_budget::{ClientQuota, MemoryBudget};
 use crate::settings::{ConnectionPurpose, enlarge_windows};
 
@@ -98,6 +98,7 @@ impl WeakPeer {
 struct PeerInner {
     connection: quinn::Connection,
     meter: Arc<LinkMeter>,
+    receive_window: ReceiveWindow,
     certificate: PeerCertificate,
     sender: SenderRole,
     hello: Hello,
@@ -105,14 +106,22 @@ struct PeerInner {
 }
 
 impl Peer {
-    pub(crate) fn new(connection: quinn::Connection, certificate: PeerCertificate, hello: Hello, version: u8) -> Self {
+    /// Wraps a connection that was configured with a receive window of `window_bytes`.
+    pub(crate) fn new(
+        connection: quinn::Connection,
+        window_bytes: u32,
+        certificate: PeerCertificate,
+        hello: Hello,
+        version: u8,
+    ) -> Self {
         let sender = match certificate.identity.role {
             Role::Node(_) => SenderRole::Node,
             Role::Client(_) => SenderRole::Client,
             Role::Admin(_) => SenderRole::Admin,
         };
         let meter = LinkMeter::of(&connection);
-        Self(Arc::new(PeerInner { connection, meter, certificate, sender, hello, version }))
+        let receive_window = ReceiveWindow::new(connection.clone(), window_bytes);
+        Self(Arc::new(PeerInner { connection, meter, receive_window, certificate, sender, hello, version }))
     }
 
     /// Returns a handle that does not keep the connection open.
@@ -135,6 +144,10 @@ impl Peer {
 
     pub(crate) fn meter(&self) -> &LinkMeter {
         &self.0.meter
+    }
+
+    pub(crate) fn receive_window(&self) -> &ReceiveWindow {
+        &self.0.receive_window
     }
 
     /// Sets the limit on the unacknowledged bytes of all streams.
@@ -257,6 +270,8 @@ pub struct Session {
     pub(crate) options: SessionOptions,
     pub(crate) send: quinn::SendStream,
     pub(crate) receive: quinn::RecvStream,
+    /// The size of the peer's `Hello`, which has been read from `receive`.
+    pub(crate) hello_bytes: u64,
     pub(crate) quotas: SessionQuotas,
     pub(crate) reloads: Option<CredentialsWatch>,
 }

@@ -105,6 +105,9 @@ pub enum SessionError {
         .after.as_secs()
     )]
     FrameTimeout { bytes: usize, after: Duration },
+    /// More ranges of a stream were missing than packet loss explains. Holds the limit.
+    #[error("a stream has more than {0} gaps; check the network for packet loss, and reconnect")]
+    TooManyGaps(usize),
     /// The local side no longer needs the QUIC connection.
     #[error("connection closed normally: the session is no longer needed")]
     Done,
@@ -133,9 +136,11 @@ impl SessionError {
             | Self::IdentityMismatch { .. }
             | Self::UnexpectedNode { .. } => Some(CloseCode::HelloMismatch),
             Self::Peer(_) | Self::Unauthorized(_) | Self::CertificateExpired(_) => Some(CloseCode::Unauthorized),
-            Self::NotHello(_) | Self::DuplicateHello | Self::Malformed(_) | Self::UnexpectedRequest(_) => {
-                Some(CloseCode::Malformed)
-            }
+            Self::NotHello(_)
+            | Self::DuplicateHello
+            | Self::TooManyGaps(_)
+            | Self::Malformed(_)
+            | Self::UnexpectedRequest(_) => Some(CloseCode::Malformed),
             Self::Done | Self::MaxAgeReached => Some(CloseCode::Done),
         }
     }

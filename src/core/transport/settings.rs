@@ -133,8 +133,20 @@ pub(crate) fn enlarge_windows(peer: &Peer, purpose: ConnectionPurpose) {
             (CLIENT_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES)
         }
     };
-    peer.connection().set_receive_window(VarInt::from_u32(receive));
+    peer.receive_window().resize(receive);
     peer.set_send_window(send);
+}
+
+/// Returns the receive window and the send window with which a connection starts.
+pub(crate) const fn initial_windows(purpose: ConnectionPurpose, side: Side) -> (u32, u64) {
+    match (purpose, side) {
+        (_, Side::Server) => (NARROW_WINDOW_BYTES, NARROW_SEND_WINDOW_BYTES),
+        // TLS guarantees that the peer of an outgoing connection is a node.
+        (ConnectionPurpose::Control, Side::Client) => (CONTROL_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
+        (ConnectionPurpose::Data | ConnectionPurpose::Client, Side::Client) => {
+            (NODE_WINDOW_BYTES, NODE_SEND_WINDOW_BYTES)
+        }
+    }
 }
 
 fn transport_config(purpose: ConnectionPurpose, side: Side) -> TransportConfig {
@@ -164,14 +176,7 @@ fn transport_config(purpose: ConnectionPurpose, side: Side) -> TransportConfig {
         ConnectionPurpose::Control => CONTROL_STREAM_WINDOW_BYTES,
         ConnectionPurpose::Data | ConnectionPurpose::Client => STREAM_WINDOW_BYTES,
     };
-    let (connection, send) = match (purpose, side) {
-        (_, Side::Server) => (NARROW_WINDOW_BYTES, NARROW_SEND_WINDOW_BYTES),
-        // TLS guarantees that the peer of an outgoing connection is a node.
-        (ConnectionPurpose::Control, Side::Client) => (CONTROL_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
-        (ConnectionPurpose::Data | ConnectionPurpose::Client, Side::Client) => {
-            (NODE_WINDOW_BYTES, NODE_SEND_WINDOW_BYTES)
-        }
-    };
+    let (connection, send) = initial_windows(purpose, side);
     config
         .stream_receive_window(VarInt::from_u32(stream_window))
         .receive_window(VarInt::from_u32(connection))

@@ -193,7 +193,7 @@ async fn send_fails_immediately_when_a_paused_peer_fills_the_queue() {
             Err(error) => panic!("{error}: {:?}", conn.received.close_reason()),
         }
     }
-    // 64 MiB in the queue, 8 MiB in the send window, 8 MiB in the stream's receive window, plus one read batch.
+    // 64 MiB in the queue and 16 MiB in the receive window, plus one read batch.
     assert!(sent * chunk.len() <= 82 * MIB, "{sent} frames were queued");
     assert!(sent * chunk.len() >= 4 * MIB, "{sent} frames were queued");
     assert!(received.load(Ordering::Relaxed) < sent);

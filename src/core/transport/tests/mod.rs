@@ -1,5 +1,6 @@
 //! End-to-end transport tests over loopback QUIC with mutual TLS.
 
+mod backlog;
 mod fixture;
 mod frame_stream;
 mod handshake;
