@@ -106,6 +106,7 @@ pub(crate) struct NodeConnection {
     pub(crate) clock: Arc<NodeClock>,
     port: NodePort,
     latency: Arc<SharedLatency>,
+    background_reads: bool,
 }
 
 /// A request that awaits its reply, with the state needed to detect an unresponsive node.
@@ -176,6 +177,7 @@ impl NodeConnection {
             clock,
             port,
             latency: dialer.latency.clone(),
+            background_reads: dialer.background_reads,
         })
     }
 
@@ -316,6 +318,8 @@ impl NodeConnection {
         let header = Header::new(request_kind.kind, call.correlation(), budget_ms(granted), layout);
         let header = if request_kind.needs_tombstones { header } else { header.without_tombstones() };
         let header = if request_kind.keeps_expiry { header.with_kept_expiry() } else { header };
+        let is_background = self.background_reads && matches!(request_kind.kind, Kind::Get | Kind::Range | Kind::Scan);
+        let header = if is_background { header.as_background() } else { header };
         let frame = Frame::encode(request_kind.attempt.mark(header).with_receipt_key(request_kind.receipt_key), body);
         let class = StreamClass::for_size(frame.len());
         // Record the request first, because another thread may receive the reply at once.

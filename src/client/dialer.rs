@@ -28,6 +28,8 @@ pub(crate) struct Dialer {
     endpoints: Mutex<Endpoints>,
     pub(crate) stats: Arc<TransportStats>,
     pub(crate) latency: Arc<SharedLatency>,
+    /// The value of `ClientOptions::background_reads`.
+    pub(crate) background_reads: bool,
 }
 
 /// The local QUIC endpoints from which a client connects to nodes: one for IPv4 and one for IPv6, each bound on first
@@ -48,6 +50,7 @@ impl Dialer {
             endpoints: Mutex::default(),
             stats: Arc::default(),
             latency: Arc::default(),
+            background_reads: false,
         }
     }
 

@@ -22,6 +22,9 @@ pub struct ClientOptions {
     pub timeouts: Timeouts,
     /// Default quorum settings for requests.
     pub quorums: Quorums,
+    /// Whether gets, range reads and scans yield to the requests of other clients, as those of an export do. A busy
+    /// node then delays each by up to a second, and at most by a quarter of its timeout. Defaults to `false`.
+    pub background_reads: bool,
 }
 
 impl ClientOptions {
@@ -29,7 +32,7 @@ impl ClientOptions {
     #[must_use]
     pub fn new(nodes: impl IntoIterator<Item: Into<HostPort>>, credentials: Credentials) -> Self {
         let nodes = nodes.into_iter().map(Into::into).collect();
-        Self { nodes, credentials, timeouts: Timeouts::default(), quorums: Quorums::default() }
+        Self { nodes, credentials, timeouts: Timeouts::default(), quorums: Quorums::default(), background_reads: false }
     }
 }
 

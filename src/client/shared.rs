@@ -60,7 +60,9 @@ pub(crate) struct ClientInner {
 impl ClientInner {
     /// Initializes a client with the member list and partition layout from the first seed node that responds.
     pub(crate) async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
-        let dialer = Arc::new(Dialer::new(options.credentials));
+        let mut dialer = Dialer::new(options.credentials);
+        dialer.background_reads = options.background_reads;
+        let dialer = Arc::new(dialer);
         let changed = Arc::new(Notify::new());
         let fetched = fetch_first_view(&dialer, options.nodes.clone(), options.timeouts.connect).await?;
         let map = ClusterMap::new(fetched.view, fetched.layout, &fetched.clock.status, None, &dialer, &changed);

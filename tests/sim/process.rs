@@ -315,7 +315,7 @@ fn handle_inputs(
                 }
                 // The injected bug ignores the time that the request spent in the inbox.
                 let arrived = if bug == Some(SimBug::IgnoreQueueTime) { now.instant } else { arrived };
-                let source = Source { id: SourceId::new(id), arrived };
+                let source = Source::new(SourceId::new(id), arrived);
                 shard.handle_request(now, source, frame.into(), &mut shard_disk);
             }
             ShardInput::Response { peer, frame } => {

@@ -22,6 +22,7 @@ use quorate_protocol::wire::{
 };
 
 use crate::anti_entropy::{AntiEntropy, ExchangePair};
+use crate::background_queue::{BackgroundQueue, wait_limit};
 use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, Verb, decode_failure};
 use crate::feed_polls::FeedPolls;
 use crate::handoff::Handoff;
@@ -109,6 +110,7 @@ pub(crate) struct Dispatcher {
     snapshots: SnapshotCoordinator,
     pub(crate) pins: Pins,
     pub(crate) write_queue: WriteQueue,
+    pub(crate) background_queue: BackgroundQueue,
     pub(crate) input: TurnInput,
     /// The time from which every tick polls the background state machines again.
     background_due: Instant,
@@ -142,6 +144,7 @@ impl Dispatcher {
             snapshots: SnapshotCoordinator::default(),
             pins: Pins::default(),
             write_queue: WriteQueue::default(),
+            background_queue: BackgroundQueue::default(),
             input: TurnInput::None,
             background_due: Instant::default(),
             is_background_skipped: false,
@@ -251,7 +254,10 @@ impl Dispatcher {
 
     /// Handles a request frame from a client or a peer, and replies with an error if the request is rejected.
     pub(crate) fn handle_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Request) {
-        if let Some(frame) = self.write_queue.push_request(cx, source, frame) {
+        if let Some(wait_max) = wait_limit(cx, &self.pins, &frame) {
+            self.background_queue.push(cx.now().instant, source, frame, wait_max);
+            self.poll_background_queue(cx);
+        } else if let Some(frame) = self.write_queue.push_request(cx, source, frame) {
             self.start_request(cx, source, frame);
         }
     }
@@ -483,7 +489,7 @@ impl Dispatcher {
             requests.chain(self.feed_polls.next_wake()).chain(local.feed().next_trim_at(env, local.disk_level()));
         let requests = requests.chain(local.item_waits.next_wake()).chain(self.empty_partitions.next_wake());
         let requests = requests.chain(self.snapshots.next_wake()).chain(self.pins.next_wake(env.config.pin_lease));
-        let requests = requests.chain(self.write_queue.next_wake());
+        let requests = requests.chain(self.write_queue.next_wake()).chain(self.background_queue.next_wake(env));
         let requests = requests.chain(env.probes.next_wake()).chain(self.witness.next_wake());
         if !env.admitted {
             return requests.min();
@@ -502,7 +508,7 @@ impl Dispatcher {
         let purger = if self.may_purge() { self.purger.next_wake() } else { None };
         let background = background.chain(purger).chain(local.scrubs().next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
-        let moves = moves.chain(self.anti_entropy_server.next_wake()).chain(self.recheck.next_wake());
+        let moves = moves.chain(self.recheck.next_wake());
         hints.chain(background).chain(moves).min()
     }
 
@@ -512,6 +518,7 @@ impl Dispatcher {
         let now = cx.now().instant;
         let input = std::mem::replace(&mut self.input, TurnInput::None);
         self.poll_write_queue(cx);
+        self.poll_background_queue(cx);
         cx.env_mut().poll_probes(now);
         self.witness.poll(cx);
         self.requests.handle_tick(cx);
@@ -544,7 +551,6 @@ impl Dispatcher {
         self.recheck.handle_tick(cx);
         self.rebalancer.handle_tick(cx);
         self.transfer.handle_tick(cx);
-        self.anti_entropy_server.handle_tick(cx);
         self.process_events(cx);
         if self.anti_entropy.is_due(cx.now()) {
             self.anti_entropy.handle_tick(cx);
@@ -560,6 +566,14 @@ impl Dispatcher {
 
     fn may_purge(&self) -> bool {
         self.registers.accepts_expiries() && self.write_queue.limit != Some(0)
+    }
+
+    fn poll_background_queue(&mut self, cx: &mut ShardContext<'_>) {
+        let now = cx.now();
+        while let Some((source, frame)) = self.background_queue.pop(now, cx.env_mut()) {
+            self.start_request(cx, source, frame);
+            self.process_events(cx);
+        }
     }
 
     fn poll_write_queue(&mut self, cx: &mut ShardContext<'_>) {

@@ -44,11 +44,13 @@
 //! | `rebalance` | Changes of partition ownership |
 //! | `recheck` | Recheck of exchange partners before a move or a verification relies on them |
 //! | `transfer` | Bulk copy of a partition to a node that has none of its data |
+//! | `background_queue` | Pacing of the reads of transfers, backups and exports |
 //! | `snapshots` | Snapshots of the whole cluster, for backups |
 //! | `local` | Local state: items and their repair, chunk files, indexes, Merkle trees, hints and the feed log |
 //! | `env` | The environment: ownership, peer state, outbox, bulk queues, throttling, counters and injected bugs |
 
 mod anti_entropy;
+mod background_queue;
 mod dispatch;
 mod env;
 mod feed_polls;
@@ -263,6 +265,7 @@ impl Shard {
             + self.dispatcher.scans.len()
             + self.dispatcher.ranges.len()
             + self.dispatcher.registers.len()
+            + self.dispatcher.background_queue.len()
     }
 
     /// Returns the memory budget of the gets, puts and forwarded requests in flight.

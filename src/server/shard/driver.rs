@@ -360,7 +360,7 @@ impl<'db> ShardDriver<'db> {
                 frame.decode().unwrap_or_default();
                 let requester = reply_to.requester();
                 let accepts_batched_acks = frame.header.accepts_batched_acks();
-                let source = Source { id: SourceId::new(self.sources.vacant_key() as u64), arrived };
+                let source = Source::new(SourceId::new(self.sources.vacant_key() as u64), arrived);
                 let deadline = deadline_of(source, &frame.header);
                 let summary = self.reporter.open(&mut self.shard, source, origin, &frame);
                 self.sources.insert(PendingReply { reply_to, accepts_batched_acks, summary, deadline, slot: None });

@@ -323,7 +323,7 @@ mod tests {
 
     /// Returns the slot of the request, or `None` if it has to wait.
     fn push(queue: &mut FairQueue, permit: &AdmissionPermit, frame: &Frame, memory: RequestMemory) -> Option<PoolSlot> {
-        let source = Source { id: SourceId::new(0), arrived: Instant::default() };
+        let source = Source::new(SourceId::new(0), Instant::default());
         let mut request = QueuedRequest { source, frame: frame.clone().into() };
         request.frame.decode().unwrap_or_default();
         queue.push(source.arrived, permit.requester(), request, memory).map(|(_, slot)| slot.unwrap())
@@ -384,7 +384,7 @@ mod tests {
         let mut queue = FairQueue::new(16 * MIB);
         let at = |millis| Instant::default().after(Duration::from_millis(millis));
         let push_at = |queue: &mut FairQueue, millis, memory| {
-            let source = Source { id: SourceId::new(0), arrived: at(millis) };
+            let source = Source::new(SourceId::new(0), at(millis));
             let request = QueuedRequest { source, frame: frame(Kind::Range, "").into() };
             queue.push(source.arrived, permit.requester(), request, memory).is_some()
         };

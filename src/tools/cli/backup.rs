@@ -234,11 +234,13 @@ pub(crate) fn run(args: &BackupArgs, connector: &Connector) -> anyhow::Result<Co
         }
         BackupCommand::Create { limits, depth } => {
             args.location()?;
-            connector.with_client(timeout, async |client| Box::pin(args.create(client, limits, depth.get())).await)
+            connector.with_background_client(timeout, async |client| {
+                Box::pin(args.create(client, limits, depth.get())).await
+            })
         }
         BackupCommand::Run(run) => {
             args.location()?;
-            connector.with_client(timeout, async |client| Box::pin(run.run(args, client)).await)
+            connector.with_background_client(timeout, async |client| Box::pin(run.run(args, client)).await)
         }
         BackupCommand::List => block_on(args.list()),
         BackupCommand::Verify { backup, depth } => block_on(args.verify(*backup, depth.get())),

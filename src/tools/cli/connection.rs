@@ -87,6 +87,15 @@ impl Connector {
     ) -> anyhow::Result<T> {
         block_on(with_client(self.options(timeout)?, work))
     }
+
+    /// Like [`Self::with_client`], for a command that reads all data, and must yield to other clients.
+    pub(super) fn with_background_client<T>(
+        &self,
+        timeout: Option<Duration>,
+        work: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        block_on(with_client(ClientOptions { background_reads: true, ..self.options(timeout)? }, work))
+    }
 }
 
 /// Connects a client, runs `work` with it, and closes the connections.

@@ -78,7 +78,7 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
         bail!("cannot export {}, an internal table of the DynamoDB API; use `quorate backup`", table.as_str());
     }
     let in_flight = usize::from(args.in_flight);
-    connector.with_client(Some(args.timeout), async |client| {
+    connector.with_background_client(Some(args.timeout), async |client| {
         let hints = tokio::spawn({
             let client = client.clone();
             async move { client.pending_hints().await }

@@ -91,6 +91,10 @@ flags! {
     /// [`receiver_deadline`](super::UpdateRequest::receiver_deadline). Its sender may have an outdated clock sample.
     FLAG_LATE = 4096: reports_late_arrival, with_late_arrival;
 
+    /// Returns whether this `Get`, `Range` or `Scan` is part of a bulk read, which yields to other requests. The flag
+    /// has the bit of one that only an `Error` can have.
+    FLAG_BACKGROUND = 4096: is_background, as_background;
+
     /// Returns the value of [`keeps_expiry`](super::PutRequest::keeps_expiry) for a `Put`.
     FLAG_KEEPS_EXPIRY = 0x2000: keeps_expiry, with_kept_expiry;
 }

@@ -558,7 +558,18 @@ impl ShardEnv {
     }
 
     pub(crate) fn reply(&mut self, source: Source, reply: impl Into<Reply>) {
-        self.outbox.push(Output::Reply { source, reply: reply.into() });
+        let reply = reply.into();
+        if source.is_background {
+            self.throttle.transfer_rate.record_sent(reply.body_bytes());
+        }
+        self.outbox.push(Output::Reply { source, reply });
+    }
+
+    /// Reports a request that ends `now` to the throttle, unless it is background work itself.
+    pub(crate) fn observe_latency(&mut self, now: Instant, source: Source) {
+        if !source.is_background {
+            self.throttle.observe(now, source.arrived);
+        }
     }
 
     pub(crate) fn reply_failure(&mut self, source: Source, correlation: u64, failure: &Failure) {

@@ -32,6 +32,20 @@ pub struct Source {
     /// The time at which the frame was read from its stream, before any queueing. The request's time budget starts
     /// here.
     pub arrived: Instant,
+    /// Whether the request has passed the `BackgroundQueue`. The throttle then counts its reply, and not its latency.
+    pub(crate) is_background: bool,
+}
+
+impl Source {
+    /// Creates the origin of a request that has arrived at `arrived`.
+    #[must_use]
+    pub const fn new(id: SourceId, arrived: Instant) -> Self {
+        Self { id, arrived, is_background: false }
+    }
+
+    pub(crate) const fn as_background(self) -> Self {
+        Self { is_background: true, ..self }
+    }
 }
 
 /// An I/O action that a shard requests from its caller, such as sending a frame.

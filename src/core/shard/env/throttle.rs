@@ -30,7 +30,7 @@ use core::time::Duration;
 
 use quorate_protocol::types::Instant;
 
-use super::transfer_rate::TransferRate;
+use super::transfer_rate::{RATE_MIN, TransferRate};
 
 /// The 99th percentile client latency above which background work is throttled. Dynamo's example is 50 ms for spinning
 /// disks.
@@ -73,7 +73,7 @@ pub(crate) struct Throttle {
     suspended_until: Instant,
     /// The time at which all suspensions so far are paid for.
     paid_at: Instant,
-    /// The rate limit for partition transfers, which is adjusted at the end of each window.
+    /// The rate limit for the reads of transfers, backups and exports, which is adjusted at the end of each window.
     pub(crate) transfer_rate: TransferRate,
 }
 
@@ -110,9 +110,10 @@ impl Throttle {
             return;
         }
         let p99 = self.p99();
-        match self.samples {
-            0 => self.transfer_rate.remove_limit(),
-            _ => self.transfer_rate.adjust(p99),
+        if self.samples == 0 || now.since(self.window_end) >= WINDOW {
+            self.transfer_rate.remove_limit();
+        } else {
+            self.transfer_rate.adjust(p99);
         }
         let limit = TARGET_P99.max(self.baseline_p99 * 2);
         self.share = match p99 {
@@ -143,6 +144,13 @@ impl Throttle {
     /// as the work is throttled.
     pub(crate) fn pause(&self, interval: Duration) -> Duration {
         interval * SHARE_MAX / self.share
+    }
+
+    /// Returns the time between the starts of two reads of transfers, backups or exports.
+    pub(crate) fn read_pause(&self) -> Duration {
+        // Clients that have just arrived must not wait for the end of the window.
+        let rate = self.transfer_rate.limit().or((self.samples >= SAMPLES_MIN).then_some(RATE_MIN));
+        rate.map_or(Duration::ZERO, |rate| self.transfer_rate.read_time(rate))
     }
 
     /// Returns how many background tasks may run concurrently. The limit is `max` at full speed and shrinks as the work
@@ -285,9 +293,9 @@ mod tests {
     fn transfer_rate_limit_is_removed_when_clients_are_idle() {
         let mut throttle = Throttle::default();
         run_seconds(&mut throttle, 1, &[2], 100);
-        assert!(throttle.transfer_rate.record_sent(1 << 20) > Duration::ZERO);
+        assert!(throttle.read_pause() > Duration::ZERO);
         throttle.advance(Instant::from_nanos(4_000_000_000));
-        assert!(!throttle.transfer_rate.is_limited());
+        assert_eq!(throttle.read_pause(), Duration::ZERO);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The rate limit for sending partition transfer pages while the shard is serving clients.
+//! The rate limit for the pages of partition transfers, backups and exports while the shard is serving clients.
 //!
 //! The rate is adjusted every second:
 //!
@@ -20,15 +20,18 @@
 use core::time::Duration;
 
 /// Minimum transfer rate in bytes per second, regardless of client latency, so that a partition move always finishes.
-const RATE_MIN: u64 = 2 * 1024 * 1024;
+pub(super) const RATE_MIN: u64 = 2 * 1024 * 1024;
+/// The bytes that a read counts in addition to its reply, because small reads cost more CPU time per byte.
+const READ_OVERHEAD_BYTES: u64 = 4 * 1024;
 
-/// The controller that limits the rate of outgoing partition transfers to protect client latency.
+/// The controller that limits the rate of outgoing pages to protect client latency.
 #[derive(Debug, Default)]
 pub(crate) struct TransferRate {
     /// The limit in bytes per second, or `None` while there are no clients.
     rate: Option<u64>,
     /// Bytes of transfer pages sent in the current second.
     bytes_sent: u64,
+    last_reply_bytes: u64,
     /// The normal 99th percentile client latency. It is a moving average over periods with little or no partition
     /// transfer traffic.
     baseline_p99: Option<Duration>,
@@ -64,16 +67,20 @@ impl TransferRate {
         self.rate = Some(next.max(RATE_MIN));
     }
 
-    /// Returns whether transfer pages are currently rate-limited.
-    pub(crate) fn is_limited(&self) -> bool {
-        self.rate.is_some()
+    /// Returns the limit in bytes per second, or `None` while there are no clients.
+    pub(super) const fn limit(&self) -> Option<u64> {
+        self.rate
     }
 
-    /// Records that a partition transfer sent a page of items of size `bytes`, and returns the minimum time from the
-    /// start of that page to the start of the next.
-    pub(crate) fn record_sent(&mut self, bytes: usize) -> Duration {
-        self.bytes_sent += bytes as u64;
-        self.rate.map_or(Duration::ZERO, |rate| Duration::from_micros(bytes as u64 * 1_000_000 / rate))
+    /// Returns the time that a read takes up at `rate`. Its size is not known before it ends, so the latest one counts.
+    pub(super) const fn read_time(&self, rate: u64) -> Duration {
+        Duration::from_nanos((self.last_reply_bytes + READ_OVERHEAD_BYTES) * 1_000_000_000 / rate)
+    }
+
+    /// Records that a background read was answered with `bytes`.
+    pub(super) const fn record_sent(&mut self, bytes: usize) {
+        self.last_reply_bytes = bytes as u64;
+        self.bytes_sent += self.last_reply_bytes + READ_OVERHEAD_BYTES;
     }
 }
 
@@ -84,7 +91,7 @@ mod tests {
     /// Simulates one second of sending at the limit for each p99 (in ms), and returns the rate in MiB/s after each.
     fn run_seconds(limiter: &mut TransferRate, percentiles: &[u64]) -> Vec<u64> {
         let second = |p99: &u64| {
-            limiter.record_sent(usize::try_from(limiter.rate.unwrap()).unwrap());
+            limiter.record_sent(usize::try_from(limiter.rate.unwrap() - READ_OVERHEAD_BYTES).unwrap());
             limiter.adjust(Some(Duration::from_millis(*p99)));
             limiter.rate.unwrap() >> 20
         };
@@ -103,7 +110,7 @@ mod tests {
         assert_eq!(run_seconds(&mut limiter, &[3; 14]), [2, 3, 3, 4, 6, 7, 9, 11, 14, 18, 23, 29, 36, 45]);
         assert_eq!(run_seconds(&mut limiter, &[5; 6]), [22, 11, 5, 2, 2, 2], "the rate never drops below the minimum");
         limiter.adjust(None);
-        assert_eq!(limiter.record_sent(1 << 30), Duration::ZERO, "there is no limit without clients");
+        assert_eq!(limiter.limit(), None, "there is no limit without clients");
     }
 
     #[test]

@@ -418,7 +418,7 @@ impl ShardContext<'_> {
 
     /// Reports a client's request that ends now to the throttle of background work.
     pub(crate) fn observe_latency(&mut self, source: Source) {
-        self.env.throttle.observe(self.now.instant, source.arrived);
+        self.env.observe_latency(self.now.instant, source);
     }
 
     /// Fails with `DiskFull` if there is too little disk space for new values or hints. `what` names them in the error.

@@ -1,14 +1,13 @@
 //! The responding side of anti-entropy and partition transfers: serves Merkle tree hashes, key listings and pages of
 //! items.
 
-use core::time::Duration;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{FANOUT, MerkleTree, index_order};
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{FileRow, FileTask, ItemPage, ItemRange, KeyKind, ReadError, ReadId};
-use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::types::PartitionId;
 use quorate_protocol::wire::{
     BulkRepair, CompareReply, CompareRequest, DiffRequest, Failure, FailureCode, Frame, Header, Kind, PageReply,
     PageRequest,
@@ -20,10 +19,6 @@ use crate::local::{PAGE_ITEMS, PAGE_RECORD_BYTES, ShardContext};
 
 /// Maximum number of concurrent item listings for peers.
 const LISTINGS_MAX: usize = 64;
-
-/// Maximum pause between two pages of items sent for partition transfers. The limit is divided by the number of queued
-/// page requests, so that even the last of 64 is served within 2.4 s, before it times out.
-const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// A peer's anti-entropy or partition transfer request that is waiting for keys or items to be read from disk.
 #[derive(Debug)]
@@ -47,12 +42,6 @@ enum ListingKind {
 #[derive(Debug, Default)]
 pub(crate) struct AntiEntropyServer {
     listings: BTreeMap<ReadId, PendingListing>,
-    /// The transfer pages that are waiting for the rate limit. The next one may start at `not_before`.
-    queued_pages: VecDeque<(ReadId, ItemRange)>,
-    not_before: Instant,
-    /// The disk read in progress for a rate-limited partition transfer, and its start time. The size of its result
-    /// determines the next `not_before`.
-    metered_page: Option<(ReadId, Instant)>,
 }
 
 impl AntiEntropyServer {
@@ -115,7 +104,7 @@ impl AntiEntropyServer {
         Err(Failure::overloaded(message, RETRY_AFTER))
     }
 
-    /// Queues the read of a page of items for a peer's partition transfer.
+    /// Starts reading a page of items for a peer's partition transfer.
     fn serve_page(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -138,26 +127,8 @@ impl AntiEntropyServer {
                 kind: ListingKind::Records(partition, cx.env().purge.epoch),
             },
         );
-        self.queued_pages
-            .push_back((id, ItemRange { partition, from, after: request.after, until, limit, record_bytes }));
-        self.handle_tick(cx);
+        cx.list_items(id, ItemRange { partition, from, after: request.after, until, limit, record_bytes });
         Ok(())
-    }
-
-    /// Returns the time at which the next queued transfer page may be read.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
-        (!self.queued_pages.is_empty() && self.metered_page.is_none()).then_some(self.not_before)
-    }
-
-    /// Starts reading the queued transfer pages that the rate limit allows.
-    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        while self.metered_page.is_none()
-            && self.not_before <= cx.now().instant
-            && let Some((id, range)) = self.queued_pages.pop_front()
-        {
-            self.metered_page = cx.env().throttle.transfer_rate.is_limited().then_some((id, cx.now().instant));
-            cx.list_items(id, range);
-        }
     }
 
     /// Starts reading the range of the digest index that a peer wants to compare.
@@ -191,7 +162,6 @@ impl AntiEntropyServer {
             (page, _) => page,
         };
         let Some(PendingListing { source, correlation, kind }) = self.listings.remove(&id) else { return };
-        let started_at = self.metered_page.take_if(|(metered_id, _)| *metered_id == id);
         match (page, kind) {
             (Err(error), _) => {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
@@ -202,11 +172,6 @@ impl AntiEntropyServer {
                 let reply = PageReply { more: page.more, items: keys.zip(page.records).collect() };
                 let header = cx.env().response_header(Kind::PageReply, correlation).with_purge_epoch(epoch);
                 let bytes = Frame::encode(header, &reply);
-                let delay = cx.env_mut().throttle.transfer_rate.record_sent(bytes.len());
-                if let Some((_, started_at)) = started_at {
-                    let waiting = u32::try_from(self.queued_pages.len()).unwrap_or(u32::MAX).max(1);
-                    self.not_before = started_at.after(delay.min(PAUSE_MAX / waiting));
-                }
                 cx.env_mut().reply(source, bytes);
             }
             (Ok(page), ListingKind::Diff(request)) => {

@@ -602,6 +602,7 @@ impl ForwardedRequest {
         let header = Header::new(self.kind, correlation, remaining_ms(now, self.deadline), env.view.layout.id());
         let header = header.with_purge_epoch(env.purge.epoch).with_receipt_key(self.receipt_key);
         let header = if self.omits_tombstones { header.without_tombstones() } else { header };
+        let header = if self.source.is_background { header.as_background() } else { header };
         let keeps_expiry = matches!(&self.body, RequestBody::Put(put) if put.keeps_expiry);
         let header = if keeps_expiry { header.with_kept_expiry() } else { header };
         let is_repeat = self.kind.is_write() && (self.attempted || !self.open_attempts.is_empty());

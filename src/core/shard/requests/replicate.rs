@@ -411,7 +411,7 @@ impl Replicator {
     pub(super) fn finish_get(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let now = cx.now();
         let Some(operation) = self.in_flight.remove(id) else { return };
-        cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
+        cx.env_mut().observe_latency(now.instant, operation.source);
         if let Some(live_versions) = send_get_reply(cx, &operation) {
             cx.env_mut().stats.record_versions(live_versions);
             cx.env_mut().stats.record_success(Verb::Get, now.instant.since(operation.arrived_at));
@@ -424,7 +424,7 @@ impl Replicator {
         let Some(operation) = self.in_flight.get_mut(id) else { return };
         cx.env_mut().stats.record_quorum(Verb::Put, now.instant.since(operation.sent_at));
         cx.env_mut().stats.record_success(Verb::Put, now.instant.since(operation.arrived_at));
-        cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
+        cx.env_mut().observe_latency(now.instant, operation.source);
         send_put_reply(cx, operation);
         let all_replied = operation.write.as_ref().is_none_or(WriteQuorum::all_replied);
         if all_replied || !self.in_flight.try_keep_acked(id) {
@@ -445,7 +445,7 @@ impl Replicator {
     pub(super) fn fail(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let now = cx.now();
         let Some(operation) = self.in_flight.remove(id) else { return };
-        cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
+        cx.env_mut().observe_latency(now.instant, operation.source);
         repair_missed_owners(cx, &operation);
         let failure = quorum_failure(cx, &operation);
         self.fail_or_forward(cx, operation, &failure);

@@ -29,7 +29,7 @@ use quorate_protocol::wire::{
 use rand_core::Rng as _;
 
 use super::hold_timeout;
-use crate::env::{InjectedBug, Output, RETRY_AFTER, Source, decode_failure};
+use crate::env::{InjectedBug, Output, RETRY_AFTER, ShardEnv, Source, decode_failure};
 use crate::local::{ItemRef, ShardContext};
 use crate::replica::range_of;
 
@@ -43,6 +43,8 @@ const BUDGET_LEASES: u32 = 5;
 const HOLD_COST_MIN: Duration = Duration::from_millis(1);
 /// The longest life of a pin as a multiple of the lease, which is a day.
 const LIFETIME_LEASES: u32 = 24 * 60;
+/// The age of a pin at which the longest wait of its reads is halved, as a multiple of the lease, which is an hour.
+const WAIT_HALVING_LEASES: u32 = 60;
 /// The divisor of the lease after which a pin yields to a new one. Backups that were killed thus block no others.
 const IDLE_DIVISOR: u32 = 10;
 /// The maximum number of files whose removal a shard postpones. Their names take about 60 MB.
@@ -268,6 +270,20 @@ impl Pins {
             }
             self.remove(cx, id);
         }
+    }
+
+    /// Returns the part of `wait_max` for which a read of a pin may yield to clients, or `None` if this shard lacks the
+    /// pin. It shrinks with the pin's age, so that a backup has at least half of the pin's life at full speed.
+    pub(crate) fn limit_wait(
+        &self,
+        now: Instant,
+        env: &ShardEnv,
+        token: PinToken,
+        wait_max: Duration,
+    ) -> Option<Duration> {
+        let pin = self.active.values().find(|pin| pin.token == token)?;
+        let halvings = now.since(pin.created_at).as_nanos() / (env.config.pin_lease * WAIT_HALVING_LEASES).as_nanos();
+        Some(wait_max / 2_u32.saturating_pow(u32::try_from(halvings).unwrap_or(u32::MAX)))
     }
 
     /// Handles a client's use of a pin of this shard.

@@ -540,7 +540,7 @@ impl TestCluster {
         if packet.frame.kind().unwrap().is_reply() {
             shard.handle_response(now, PeerIndex::new(from), packet.frame, &mut node.disk);
         } else {
-            let source = Source { id: SourceId::new(u64::from(from)), arrived: now.instant };
+            let source = Source::new(SourceId::new(u64::from(from)), now.instant);
             shard.handle_request(now, source, packet.frame.into(), &mut node.disk);
         }
         self.run_turn(packet.to);
@@ -611,7 +611,7 @@ impl TestCluster {
         let header = edit_header(Header::new(kind, id, self.budget_ms, self.views[at].layout.id()));
         let node = &mut self.nodes[at];
         if let Some(shard) = &mut node.shard {
-            let source = Source { id: SourceId::new(id), arrived };
+            let source = Source::new(SourceId::new(id), arrived);
             shard.handle_request(now, source, Frame::new(header, body.into()).into(), &mut node.disk);
         }
         self.run_turn(at);

@@ -277,7 +277,7 @@ fn hint_with_invalid_target_or_recipient_is_rejected() {
         let frame = Frame::new(header, hint.to_body());
         let node = &mut cluster.nodes[to];
         let id = SourceId::new(u64::try_from(owners[2]).unwrap());
-        let source = Source { id, arrived: now.instant };
+        let source = Source::new(id, now.instant);
         node.shard.as_mut().unwrap().handle_request(now, source, frame.into(), &mut node.disk);
         cluster.run_turn(to);
         let reply = cluster.network.pop_back().unwrap();

@@ -333,7 +333,7 @@ fn i6_failed_commit_acknowledges_nothing() {
     let header = quorate_protocol::wire::Header::new(Kind::Put, 7, 500, cluster.views[0].layout.id());
     let node = &mut cluster.nodes[0];
     let shard = node.shard.as_mut().unwrap();
-    let source = crate::Source { id: crate::SourceId::new(1 << 40), arrived: now.instant };
+    let source = crate::Source::new(crate::SourceId::new(1 << 40), now.instant);
     let frame = quorate_protocol::wire::Frame::new(header, body.into());
     shard.handle_request(now, source, frame.into(), &mut node.disk);
     assert!(shard.has_turn());

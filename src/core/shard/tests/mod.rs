@@ -3,6 +3,7 @@
 //! This file has the helpers that several topics share. `cluster` and `disk` have the test cluster itself.
 
 mod anti_entropy;
+mod background_queue;
 mod backups;
 mod chunk_files;
 pub(crate) mod cluster;

@@ -17,7 +17,7 @@ fn send_queued_request(
 ) -> u64 {
     let id = (1 << 40) + cluster.responses.len() as u64;
     let nanos = cluster.now.instant.as_nanos() - u64::try_from(waited.as_nanos()).unwrap();
-    let source = Source { id: SourceId::new(id), arrived: Instant::from_nanos(nanos) };
+    let source = Source::new(SourceId::new(id), Instant::from_nanos(nanos));
     let header = Header::new(kind, id, budget, cluster.views[at].layout.id());
     let now = cluster.now;
     let node = &mut cluster.nodes[at];
@@ -30,7 +30,7 @@ fn expired(cluster: &mut TestCluster, at: usize, kind: &str) -> u64 {
     cluster.shard_mut(at).counters().expired.get(kind).copied().unwrap_or(0)
 }
 
-fn ms(millis: u64) -> Duration {
+pub(super) fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
@@ -96,7 +96,7 @@ fn expired_merge_is_dropped_and_repaired_by_anti_entropy() {
         } else {
             // The merge stays in n3's queue past the coordinator's deadline.
             let node = &mut cluster.nodes[2];
-            let source = Source { id: SourceId::new(0), arrived: cluster.now.instant };
+            let source = Source::new(SourceId::new(0), cluster.now.instant);
             let later = crate::Now { instant: cluster.now.instant.after(ms(600)), ..cluster.now };
             node.shard.as_mut().unwrap().handle_request(later, source, merge.frame.into(), &mut node.disk);
             cluster.run_turn(2);

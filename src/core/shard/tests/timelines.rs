@@ -31,7 +31,7 @@ fn requests(cluster: &TestCluster) -> [(Kind, Bytes); 6] {
 
 /// Sends a request to the first node. Its source ID is that of no other request, and its reply is not read.
 fn send(cluster: &mut TestCluster, id: u64, arrived: Instant, (kind, body): (Kind, Bytes)) -> Source {
-    let source = Source { id: SourceId::new(id), arrived };
+    let source = Source::new(SourceId::new(id), arrived);
     let frame = Frame::new(Header::new(kind, 0, 10_000, cluster.views[0].layout.id()), body);
     let node = &mut cluster.nodes[0];
     let shard = node.shard.as_mut().unwrap();

@@ -51,7 +51,7 @@ fn large_turn_is_split_into_rows() {
     let node = &mut cluster.nodes[0];
     for id in 1..=200_u64 {
         let body = put_request(&address(&format!("{id:01000}")), id.into(), "v", &Bytes::new()).to_body();
-        let source = Source { id: SourceId::new(u64::MAX), arrived: cluster.now.instant };
+        let source = Source::new(SourceId::new(u64::MAX), cluster.now.instant);
         let frame = Frame::new(Header::new(Kind::Put, id, 500, cluster.views[0].layout.id()), body);
         node.shard.as_mut().unwrap().handle_request(cluster.now, source, frame.into(), &mut node.disk);
     }
