@@ -17,7 +17,7 @@ use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use quorate_frontend::audit::{AuditOutcome, PendingActions};
-use quorate_model::objects::{BucketAcl, BucketConfig, ObjectError, Versioning};
+use quorate_model::objects::{BucketAcl, BucketConfig, BucketListOptions, ObjectError, Versioning};
 use quorate_protocol::wire::Failure;
 
 pub(crate) use self::cache::BucketConfigCache;
@@ -111,16 +111,14 @@ pub(super) async fn list(request: &S3Request) -> S3Result<Response> {
     // As at AWS, only a request with a parameter gets the regions.
     let has_parameter = LIST_PARAMETERS.iter().any(|name| request.query.contains(name));
     // The continuation token is the last bucket name of the previous page.
-    let prefix = request.query.get("prefix");
-    let start_after = request.query.get("continuation-token");
-    let mut rest = request.objects().buckets().await.map_err(to_s3_error)?.into_iter().filter(|bucket| {
-        let name = bucket.name.as_str();
-        name.starts_with(prefix.unwrap_or_default())
-            && Some(name) > start_after
-            && request.caller.may_read(&bucket.name)
-    });
-    let page: Vec<_> = rest.by_ref().take(limit).collect();
-    let last = page.last().filter(|_| rest.next().is_some()).map(|bucket| bucket.name.to_string());
+    let prefix = request.query.get("prefix").unwrap_or_default();
+    let after = request.query.get("continuation-token").unwrap_or_default();
+    // One more bucket than fits shows that there is a next page.
+    let options = BucketListOptions { prefix, after, limit: limit.saturating_add(1) };
+    let listed = request.objects().list_buckets(options, |bucket| request.caller.may_read(bucket)).await;
+    let mut page = listed.map_err(to_s3_error)?;
+    let last = (page.len() > limit).then(|| page[limit - 1].name.to_string());
+    page.truncate(limit);
     let mut xml = XmlWriter::new("ListAllMyBucketsResult");
     xml.open("Buckets");
     for bucket in page {

@@ -1,12 +1,12 @@
 //! The `ListParts` and `ListMultipartUploads` operations.
 
 use axum::response::Response;
-use quorate_model::objects::{ChecksumMode, UploadListOptions};
+use quorate_model::objects::{ChecksumMode, PartListing, UploadListOptions};
 use quorate_protocol::types::WallTime;
 
 use super::{format_id, parse_id, requested_id, require_upload};
 use crate::checksum::{Checksum, type_name};
-use crate::error::{S3Result, invalid_argument, to_s3_error, to_upload_error};
+use crate::error::{S3Result, invalid_argument, to_s3_error};
 use crate::lists::{KeyEncoding, PageSize, parse_count};
 use crate::request::S3Request;
 use crate::xml_writer::XmlWriter;
@@ -16,13 +16,13 @@ pub(crate) async fn list_parts(request: &S3Request) -> S3Result<Response> {
     let size = PageSize::parse(&request.query, "max-parts")?;
     let marker = parse_count("part-number-marker", request.query.get("part-number-marker"))?.unwrap_or(0);
     let upload = require_upload(request).await?;
-    let parts = request.objects().parts(request.path(), upload.id).await;
-    let mut rest = parts.map_err(to_upload_error(id))?.into_iter().filter(|part| i32::from(part.number) > marker);
-    let page: Vec<_> = rest.by_ref().take(size.limit).collect();
+    let after = u16::try_from(marker).unwrap_or(u16::MAX);
+    let listing = request.objects().list_parts(&upload, after, size.limit).await;
+    let PartListing { parts: page, is_truncated } = listing.map_err(to_s3_error)?;
     let mut xml = XmlWriter::new("ListPartsResult");
     xml.text("Bucket", request.bucket().as_str());
     write_mode(&mut xml, upload.checksum.as_ref());
-    xml.account("Initiator").value("IsTruncated", &(rest.next().is_some() && !page.is_empty()));
+    xml.account("Initiator").value("IsTruncated", &(is_truncated && !page.is_empty()));
     xml.text("Key", &upload.name).value("MaxParts", &size.requested);
     xml.value("NextPartNumberMarker", &page.last().map_or(marker, |part| part.number.into()));
     xml.account("Owner").value("PartNumberMarker", &marker);

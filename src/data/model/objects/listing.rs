@@ -5,17 +5,22 @@
 //! the cost does not depend on the number of objects in it. If that item turns out to be deleted or undecodable, the
 //! listing searches the rest of its group with ordinary range reads.
 //!
+//! Such a read continues through the next groups that need a search, so deleted groups cost about as much as their
+//! markers do without a delimiter. If the reads mostly return the later objects of large groups, the listing instead
+//! reads the starts of several groups concurrently.
+//!
 //! A listing asks only for the start of each manifest, so that the bytes of inline objects stay on their owners.
 //!
 //! Deleted objects do not shorten a page, because many clients take a short page for the last one. A page that takes
 //! longer than [`PAGE_TIME_MAX`] fails instead, and the owners' cache of tombstone runs lets its retry get further.
 //! No cache helps with delete markers, so a page that has passed one ends early at that time, and may be empty.
 
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
-use futures_util::{StreamExt as _, stream};
+use futures_util::future::{join_all, try_join_all};
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, Grouping, Instant, end_of_prefix};
 use quorate_protocol::version::Version;
@@ -38,6 +43,11 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(20);
 pub(super) const LABEL_BUDGET_BYTES: usize = 4 << 20;
 /// The length of the start of a manifest that a listing asks for at first. It has room for the usual labels.
 const MANIFEST_START_BYTES: u16 = 512;
+/// The maximum number of concurrent range reads of a search. Together, they are no larger than one full read.
+const SEARCH_READS_MAX: u16 = 32;
+/// The least number of items that a read of a search asks for. If it passes half as many per group without needing
+/// them, a read for each group is cheaper.
+const SEARCH_ITEMS_MIN: u16 = 32;
 /// The end of a marker after which a page continues within a group. Any other marker in a group omits that group.
 const WITHIN_GROUP: &str = "[quorate:continue]";
 
@@ -165,6 +175,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             grouping: Grouping::new(options.prefix.len(), options.delimiter.clone().into()),
             deadline: self.items.instant().after(PAGE_TIME_MAX),
             spare_items: 0,
+            search_reads: 1,
             start_bytes: T::START_BYTES,
             early_end: None,
             page: ObjectListing::default(),
@@ -189,6 +200,8 @@ struct ListingReader<'a, I, T> {
     /// The number of items that a range asks for beyond those that the page needs. Deleted items count toward its limit
     /// if they need a get, so every further range asks for more.
     spare_items: u16,
+    /// The number of concurrent range reads in the next round of a search.
+    search_reads: u16,
     /// The length to which manifests may be cut. It grows whenever that cuts off some labels.
     start_bytes: Option<u16>,
     /// The marker with which the page ends at the deadline, once it has passed a delete marker.
@@ -196,10 +209,28 @@ struct ListingReader<'a, I, T> {
     page: ObjectListing<T>,
 }
 
-/// The results of the gets for one range reply.
-type Gets<'a, I> = BoxStream<'a, Result<GetReply, StoreError<I>>>;
+/// A sort key with its item. A disputed item is `None` until its get has ended.
+type ReadItem<I> = (Bytes, Option<Result<GetReply, StoreError<I>>>);
 
-impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
+/// A name, or a group of names, that is an entry of the listing if it has an object.
+struct Candidate<I: RegisterStore> {
+    /// The common prefix, if the candidate is a group.
+    group: Option<Bytes>,
+    /// The items that have been read and not yet examined.
+    items: VecDeque<ReadItem<I>>,
+    /// The sort keys of the group that have yet to be read.
+    unread: Option<Range<Bytes>>,
+}
+
+impl<I: RegisterStore> Candidate<I> {
+    /// Returns whether the latest item that was read is known to be an object, so that no further one is needed.
+    fn ends_with_object<T: ListedEntry>(&self) -> bool {
+        let Some((sort, Some(Ok(found)))) = self.items.back() else { return false };
+        found.versions.first().is_some_and(|version| matches!(T::decode(sort, version), Ok(Some(_))))
+    }
+}
+
+impl<I: RegisterStore, T: ListedEntry> ListingReader<'_, I, T> {
     /// Adds entries to the page, and returns the marker of the next page.
     async fn fill_page(&mut self, options: &ListOptions) -> Result<Option<String>, StoreError<I>> {
         let mut from = self.start_of(&options.after);
@@ -208,22 +239,19 @@ impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
         while let Some(range) = self.range(options.prefix.as_bytes(), from.as_deref())? {
             // One more entry than fits shows that there is a next page.
             let limit = u16::try_from(wanted).unwrap_or(u16::MAX).saturating_add(1);
-            let reply = self.read(RangeRequest { limit, grouping: self.grouping.clone(), ..range }).await?;
-            from = successor(&reply.last_sort_key);
-            let mut gets = self.get_disputed(&reply);
-            for (sort, item) in reply.items {
-                let mut object = self.resolve(&sort, item, &mut gets).await?;
-                let group = self.group_of(&sort);
-                if let Some(group) = &group {
-                    if has_bug(VersionBug::ListPrefixOfMarkers) && object.is_none() {
-                        self.page.common_prefixes.push(String::from_utf8_lossy(group).into_owned());
-                    }
-                    if object.is_none() {
-                        object = self.search(group, sort).await?;
-                    }
-                    if reply.last_sort_key.starts_with(group) {
-                        from = Some(end_of_prefix(group));
-                    }
+            let range = RangeRequest { limit, grouping: self.grouping.clone(), ..range };
+            let reply = self.read(&[range]).await?.pop().expect("every range has a reply");
+            let mut candidates: Vec<_> =
+                reply.items.into_iter().map(|(sort, item)| self.candidate(sort, item)).collect();
+            from = match candidates.last().and_then(|last| last.group.as_ref()) {
+                Some(group) if reply.last_sort_key.starts_with(group) => Some(end_of_prefix(group)),
+                _ => successor(&reply.last_sort_key),
+            };
+            for position in 0..candidates.len() {
+                let object = self.search(&mut candidates[position..]).await?;
+                let group = candidates[position].group.take();
+                if has_bug(VersionBug::ListPrefixOfMarkers) && object.is_none() {
+                    self.page.common_prefixes.extend(group.iter().map(|group| String::from_utf8_lossy(group).into()));
                 }
                 let Some(object) = object else { continue };
                 let ObjectListing { objects, common_prefixes, .. } = &mut self.page;
@@ -248,22 +276,79 @@ impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
         Ok(None)
     }
 
-    /// Searches the group with the prefix `group` for an object after the sort key `after`.
-    async fn search(&mut self, group: &[u8], mut after: Bytes) -> Result<Option<T>, StoreError<I>> {
-        while let Some(range) = self.range(group, successor(&after).as_deref())? {
-            let reply = self.read(range).await?;
-            let mut gets = self.get_disputed(&reply);
-            for (sort, item) in reply.items {
-                if let Some(object) = self.resolve(&sort, item, &mut gets).await? {
+    fn candidate(&self, sort: Bytes, item: Option<GetReply>) -> Candidate<I> {
+        let group = self.group_of(&sort);
+        let unread = group.as_ref().and_then(|group| Some(successor(&sort)?..end_of_prefix(group)));
+        let unread = unread.filter(|unread| !unread.is_empty());
+        Candidate { group, items: [(sort, item.map(Ok))].into(), unread }
+    }
+
+    /// Returns the first object of the first candidate. The reads that this takes also serve the other candidates.
+    async fn search(&mut self, candidates: &mut [Candidate<I>]) -> Result<Option<T>, StoreError<I>> {
+        loop {
+            let first = &mut candidates[0];
+            if let Some((sort, Some(found))) = first.items.pop_front_if(|(_, item)| item.is_some()) {
+                if let Some(object) = self.examine(&sort, &found?)? {
                     return Ok(Some(object));
                 }
+            } else if !first.items.is_empty() {
+                Self::get_disputed(self.objects, &self.first, candidates).await;
+            } else if first.unread.is_some() {
+                self.read_groups(candidates).await?;
+            } else {
+                return Ok(None);
             }
-            if reply.end {
-                break;
-            }
-            after = reply.last_sort_key;
         }
-        Ok(None)
+    }
+
+    /// Reads further items of the groups that have no known object. Each concurrent read covers one group, except for
+    /// the last, which continues through the remaining ones.
+    async fn read_groups(&mut self, candidates: &mut [Candidate<I>]) -> Result<(), StoreError<I>> {
+        let mut groups = Vec::new();
+        for candidate in candidates {
+            if let Some(unread) = candidate.unread.take().filter(|_| !candidate.ends_with_object::<T>()) {
+                candidate.unread = Some(unread.clone());
+                groups.push((unread, candidate));
+            }
+        }
+        let count = u16::try_from(groups.len()).unwrap_or(u16::MAX);
+        let reads = self.search_reads.min(count);
+        let (alone, together) = groups.split_at_mut(usize::from(reads) - 1);
+        let spans: Vec<_> = alone.chunks_mut(1).chain([together]).collect();
+        let mut ranges = Vec::new();
+        for span in &spans {
+            let range = self.request(span[0].0.start.clone()..span[span.len() - 1].0.end.clone())?;
+            ranges.push(RangeRequest { limit: range.limit.max(count).max(reads * SEARCH_ITEMS_MIN), ..range });
+        }
+        let replies = self.read(&ranges).await?;
+        let mut reached_groups = 0;
+        let mut unneeded_items = 0;
+        for (span, reply) in spans.into_iter().zip(replies) {
+            let next = successor(&reply.last_sort_key).filter(|_| !reply.end);
+            unneeded_items += reply.items.len();
+            let mut items = reply.items.into_iter().peekable();
+            for (unread, candidate) in span {
+                if next.as_ref().is_some_and(|next| *next <= unread.start) {
+                    break;
+                }
+                reached_groups += 1;
+                let mut has_object = false;
+                while let Some((sort, item)) = items.next_if(|(sort, _)| *sort < unread.end) {
+                    if sort >= unread.start && !has_object {
+                        candidate.items.push_back((sort, item.map(Ok)));
+                        has_object = candidate.ends_with_object::<T>();
+                        unneeded_items -= 1;
+                    }
+                }
+                candidate.unread = next.clone().map(|next| next..unread.end.clone()).filter(|rest| !rest.is_empty());
+            }
+        }
+        self.search_reads = if unneeded_items >= reached_groups * usize::from(SEARCH_ITEMS_MIN / 2) {
+            (4 * self.search_reads).min(SEARCH_READS_MAX)
+        } else {
+            self.search_reads.div_ceil(2)
+        };
+        Ok(())
     }
 
     fn group_of(&self, sort: &Bytes) -> Option<Bytes> {
@@ -284,12 +369,17 @@ impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
     fn range(&self, prefix: &[u8], from: Option<&[u8]>) -> Result<Option<RangeRequest>, FormatError> {
         let from = from.map(|from| from.max(prefix).max(FIRST_NAME));
         let Some(from) = from.filter(|from| from.starts_with(prefix)) else { return Ok(None) };
-        let first = with_sort_key(&self.first, Bytes::copy_from_slice(from))?;
-        let consistency = QuorumOptions::MAJORITY.read();
-        Ok(Some(RangeRequest { until: end_of_prefix(prefix), consistency, ..RangeRequest::from(first) }))
+        self.request(Bytes::copy_from_slice(from)..end_of_prefix(prefix)).map(Some)
     }
 
-    async fn read(&mut self, range: RangeRequest) -> Result<RangeReply, StoreError<I>> {
+    fn request(&self, sorts: Range<Bytes>) -> Result<RangeRequest, FormatError> {
+        let first = with_sort_key(&self.first, sorts.start)?;
+        let consistency = QuorumOptions::MAJORITY.read();
+        Ok(RangeRequest { until: sorts.end, consistency, ..RangeRequest::from(first) })
+    }
+
+    /// Reads ranges concurrently. Each gets an equal share of its limits.
+    async fn read(&mut self, ranges: &[RangeRequest]) -> Result<Vec<RangeReply>, StoreError<I>> {
         if self.objects.items.instant() >= self.deadline {
             let message = format!(
                 "failed to list a page in {} s, probably because of many deleted objects; a retry gets further",
@@ -297,41 +387,43 @@ impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
             );
             return Err(store_error(I::local_error(Failure::new(FailureCode::TimedOut, message))));
         }
-        let limit = range.limit.saturating_add(self.spare_items).min(RANGE_ITEMS_MAX);
-        self.spare_items = (2 * self.spare_items + 1).min(RANGE_ITEMS_MAX);
+        let shares = u16::try_from(ranges.len()).expect("a search has few concurrent reads");
+        let spare_items = self.spare_items;
+        self.spare_items = (2 * spare_items + 1).min(RANGE_ITEMS_MAX);
         loop {
-            let request = RangeRequest { limit, value_prefix: self.start_bytes, ..range.clone() };
-            let reply = self.objects.items.range(request).await.map_err(store_error)?;
-            let items = reply.items.iter().filter_map(|(_, item)| item.as_ref()?.versions.first());
+            let mut reads = Vec::new();
+            for range in ranges {
+                let limit = range.limit.saturating_add(spare_items).min(RANGE_ITEMS_MAX) / shares;
+                let bytes = range.bytes / u32::from(shares);
+                let request = RangeRequest { limit, bytes, value_prefix: self.start_bytes, ..range.clone() };
+                reads.push(self.objects.items.range(request));
+            }
+            let replies = try_join_all(reads).await.map_err(store_error)?;
+            let items = replies.iter().flat_map(|reply| &reply.items);
+            let items = items.filter_map(|(_, item)| item.as_ref()?.versions.first());
             let mut cut = items.filter(|version| may_be_cut(version));
             if self.start_bytes.is_none() || cut.all(|version| HeadStart::decode(version).is_some()) {
-                return Ok(reply);
+                return Ok(replies);
             }
             self.start_bytes = self.start_bytes.and_then(|bytes| bytes.checked_mul(4));
         }
     }
 
-    /// Gets the items that `reply` leaves to gets, in order and several at a time.
-    fn get_disputed(&self, reply: &RangeReply) -> Gets<'a, I> {
-        let objects = self.objects;
-        let disputed = reply.items.iter().filter(|(_, item)| item.is_none());
-        let addresses: Vec<_> = disputed.map(|(sort, _)| with_sort_key(&self.first, sort.clone())).collect();
-        let gets = stream::iter(addresses).map(move |address| async move { objects.read(address?).await });
-        gets.buffered(REREADS_MAX).boxed()
+    /// Gets the next disputed items concurrently. A failure counts only if the page needs its item.
+    async fn get_disputed(objects: &ObjectStore<I>, first: &Address, candidates: &mut [Candidate<I>]) {
+        let items = candidates.iter_mut().flat_map(|candidate| &mut candidate.items);
+        let disputed: Vec<_> = items.filter(|(_, item)| item.is_none()).take(REREADS_MAX).collect();
+        let mut gets = Vec::new();
+        for (sort, item) in disputed {
+            let get = async move { objects.read(with_sort_key(first, sort.clone())?).await };
+            gets.push(async move { *item = Some(get.await) });
+        }
+        join_all(gets).await;
     }
 
-    /// Returns the object for an item of a range reply, or `None` if it is deleted, omitted or undecodable.
-    async fn resolve(
-        &mut self,
-        sort: &Bytes,
-        item: Option<GetReply>,
-        gets: &mut Gets<'a, I>,
-    ) -> Result<Option<T>, StoreError<I>> {
+    /// Returns the object of an item, or `None` if it is deleted, omitted or undecodable.
+    fn examine(&mut self, sort: &Bytes, found: &GetReply) -> Result<Option<T>, FormatError> {
         let address = with_sort_key(&self.first, sort.clone())?;
-        let found = match item {
-            Some(found) => found,
-            None => gets.next().await.expect("every disputed item has a get")?,
-        };
         let Some(version) = found.versions.first() else { return Ok(None) };
         let name = || String::from_utf8_lossy(sort).into_owned();
         match self.objects.skip_undecodable(&address, T::decode(sort, version)) {

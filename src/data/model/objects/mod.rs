@@ -60,12 +60,12 @@ mod usage;
 mod versions;
 mod write;
 
-pub use buckets::ListedBucket;
 pub use buckets::config::{BucketConfig, BucketGeneration, CorsRule, InertSetting};
 pub use buckets::lifecycle::{Expiration, LifecycleCursor, LifecycleRule, LifecycleStats, NoncurrentExpiration};
 pub use buckets::public_access::{
     BucketAcl, ListingCondition, ListingParameter, ObjectOwnership, PublicAccessBlock, PublicRead, PublicReadPolicy,
 };
+pub use buckets::{BucketListOptions, ListedBucket};
 pub use chunking::ByteSource;
 pub use commit::{Deletion, ObjectCondition};
 pub use error::ObjectError;
@@ -79,7 +79,7 @@ pub use lost_items::{AffectedObject, AffectedObjects};
 pub use manifest::{
     HEADER_BYTES_MAX, LabelError, METADATA_BYTES_MAX, ObjectDigest, ObjectLabels, ObjectSummary, PARTS_MAX,
 };
-pub use multipart::{PART_BYTES_MIN, PartSelection};
+pub use multipart::{PART_BYTES_MIN, PartListing, PartSelection};
 pub use names::{BucketName, NameError, ObjectName, ObjectPath};
 pub use read::{Object, ObjectInfo, manifest_address, object_at};
 pub use record::FormatError;

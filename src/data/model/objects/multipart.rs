@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::{OptionFuture, join, join3};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::Address;
-use quorate_protocol::wire::{GetReply, RangeRequest};
+use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunking::{ByteSource, Chunker};
@@ -57,6 +57,15 @@ pub struct PartSelection {
     /// The ETag returned when the part was uploaded, or `None` to select the most recently uploaded part with this
     /// number.
     pub etag: Option<String>,
+}
+
+/// One page of the parts of a multipart upload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PartListing {
+    /// The parts, by number.
+    pub parts: Vec<ListedPart>,
+    /// Whether more parts follow.
+    pub is_truncated: bool,
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
@@ -182,18 +191,32 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(attempts.into_iter().filter_map(completed_part).map(|part| part.modified).max().unwrap_or(0))
     }
 
-    /// Lists the completed parts of a multipart upload by part number. If a part was uploaded several times, only the
-    /// newest copy is listed.
-    pub async fn parts(&self, path: ObjectPath<'_>, upload: u128) -> Result<Vec<ListedPart>, StoreError<I>> {
-        self.find_upload(path, upload).await?;
+    /// Lists up to `limit` completed parts whose numbers exceed `after`, of an upload that [`Self::find_upload`] has
+    /// just returned. If a part was uploaded several times, only the newest copy is listed.
+    pub async fn list_parts(&self, upload: &Upload, after: u16, limit: usize) -> Result<PartListing, StoreError<I>> {
+        let first = part_address(upload.id, after.saturating_add(1), 0);
+        let mut next = Some(first.sort().clone());
         let mut newest = BTreeMap::new();
-        for part in self.part_attempts(upload).await?.into_iter().filter_map(completed_part) {
-            let other = newest.get(&part.number).map(|other: &ListedPart| (other.modified, other.extent.id));
-            if other.is_none_or(|other| other < (part.modified, part.extent.id)) {
-                newest.insert(part.number, part);
+        // Repeated and unfinished attempts take up rows, so every further read asks for more.
+        let mut spare_rows = 1;
+        // The part behind the page shows that all attempts of the earlier ones have been read.
+        while let Some(from) = next.filter(|_| newest.len() <= limit) {
+            let wanted = u16::try_from(limit - newest.len()).unwrap_or(u16::MAX);
+            let rows = wanted.saturating_add(spare_rows).min(RANGE_ITEMS_MAX);
+            spare_rows = spare_rows.saturating_mul(4);
+            let range = RangeRequest { limit: rows, ..RangeRequest::from(with_sort_key(&first, from)?) };
+            let (items, rest) = self.read_page(range).await?;
+            next = rest;
+            for (sort, found) in items {
+                let attempt = self.decode_attempt(&with_sort_key(&first, sort)?, &found);
+                let Some(part) = attempt.and_then(completed_part) else { continue };
+                let other = newest.get(&part.number).map(|other: &ListedPart| (other.modified, other.extent.id));
+                if other.is_none_or(|other| other < (part.modified, part.extent.id)) {
+                    newest.insert(part.number, part);
+                }
             }
         }
-        Ok(newest.into_values().collect())
+        Ok(PartListing { is_truncated: newest.len() > limit, parts: newest.into_values().take(limit).collect() })
     }
 
     /// Completes a multipart upload by creating the object from the `selected` parts, if `condition` holds.
@@ -380,14 +403,15 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     async fn attempts_in(&self, range: RangeRequest) -> Result<Vec<((u16, u128), PartRecord)>, StoreError<I>> {
-        let mut attempts = Vec::new();
-        for (address, found) in self.read_all(range).await? {
-            let Some(version) = found.versions.first() else { continue };
-            let key = parse_part_key(address.sort()).ok_or(FormatError::Malformed { what: PART_RECORD });
-            let attempt = key.and_then(|key| Ok((key, PartRecord::decode(&version.value)?)));
-            attempts.extend(self.skip_undecodable(&address, attempt));
-        }
-        Ok(attempts)
+        let items = self.read_all(range).await?;
+        Ok(items.iter().filter_map(|(address, found)| self.decode_attempt(address, found)).collect())
+    }
+
+    /// Decodes the record of an attempt, or reports it if that fails.
+    fn decode_attempt(&self, address: &Address, found: &GetReply) -> Option<((u16, u128), PartRecord)> {
+        let version = found.versions.first()?;
+        let key = parse_part_key(address.sort()).ok_or(FormatError::Malformed { what: PART_RECORD });
+        self.skip_undecodable(address, key.and_then(|key| Ok((key, PartRecord::decode(&version.value)?))))
     }
 }
 
@@ -409,7 +433,7 @@ fn completed_part(((number, extent), part): ((u16, u128), PartRecord)) -> Option
 }
 
 /// Finds the stored data of each part that was selected to complete a multipart upload, and validates the order and
-/// sizes of the parts.
+/// sizes of the parts. `attempts` must be sorted by number.
 fn select_parts<E: std::error::Error + 'static>(
     attempts: &[ListedPart],
     selected: &[PartSelection],
@@ -418,10 +442,10 @@ fn select_parts<E: std::error::Error + 'static>(
         return Err(ObjectError::InvalidPartOrder);
     }
     let find = |wanted: &PartSelection| {
-        let is_match = |part: &&ListedPart| {
-            part.number == wanted.number && wanted.etag.as_ref().is_none_or(|etag| *etag == part.etag)
-        };
-        let found = attempts.iter().filter(is_match).max_by_key(|part| (part.modified, part.extent.id));
+        let from_number = &attempts[attempts.partition_point(|part| part.number < wanted.number)..];
+        let of_number = from_number.iter().take_while(|part| part.number == wanted.number);
+        let is_match = |part: &&ListedPart| wanted.etag.as_ref().is_none_or(|etag| *etag == part.etag);
+        let found = of_number.filter(is_match).max_by_key(|part| (part.modified, part.extent.id));
         found.cloned().ok_or(ObjectError::NoSuchPart(wanted.number))
     };
     let parts = selected.iter().map(find).collect::<Result<Vec<_>, _>>()?;

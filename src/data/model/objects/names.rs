@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::types::{excerpt, limits::SORT_KEY_BYTES_MAX};
 
 /// The valid lengths of a bucket name in bytes.
-const BUCKET_BYTES: std::ops::RangeInclusive<usize> = 3..=63;
+pub(super) const BUCKET_BYTES: std::ops::RangeInclusive<usize> = 3..=63;
 /// The maximum length of an object name in bytes. The name must fit in a sort key.
 const NAME_BYTES_MAX: usize = SORT_KEY_BYTES_MAX;
 

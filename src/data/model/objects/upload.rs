@@ -36,7 +36,7 @@ pub(super) const FIRST_NAME: &[u8] = &[ZERO + 1];
 pub(super) const FIRST_PART: &[u8] = &[0, 1];
 /// The number of bytes of an object name that fit in the sort key of an upload's in-progress marker. The marker's value
 /// holds the full name.
-const NAME_BYTES: usize = SORT_KEY_BYTES_MAX - 2 - size_of::<u128>();
+pub(super) const NAME_BYTES: usize = SORT_KEY_BYTES_MAX - 2 - size_of::<u128>();
 /// The size limit of an upload record. Its labels fit a manifest, which leaves 40 KiB for the name.
 const UPLOAD_BYTES_MAX: usize = 64 << 10;
 

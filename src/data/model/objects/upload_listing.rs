@@ -1,7 +1,11 @@
 //! Lists the multipart uploads of a bucket in pages, ordered by name and then by start time, as in Amazon S3.
 //!
 //! Upload records are stored by truncated name and random ID. A page therefore collects the smallest entries of a scan,
-//! which ends when no later record can be among them.
+//! which ends when no later record can be among them. It skips the rest of a common prefix.
+//!
+//! # Limitations
+//!
+//! A page reads all uploads of each name that it lists, because their records are not ordered by start time.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +14,7 @@ use quorate_protocol::wire::{RANGE_ITEMS_MAX, RangeRequest};
 
 use super::names::{BucketName, ObjectName, ObjectPath};
 use super::store::{ObjectStore, StoreError, with_sort_key};
-use super::upload::{ChecksumMode, Upload, first_manifest_address, upload_address, upload_key_prefix};
+use super::upload::{ChecksumMode, NAME_BYTES, Upload, first_manifest_address, upload_address, upload_key_prefix};
 use crate::registers::RegisterStore;
 
 /// The filter and pagination options for listing multipart uploads.
@@ -69,9 +73,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         let mut next = Some(upload_key_prefix(prefix.max(after_name)).into());
         let mut until = key_after(prefix, 0xFF);
         let mut smallest = BTreeMap::new();
+        // The marker's own record and the one that shows a next page do not count.
+        let mut rows = u16::try_from(limit).unwrap_or(u16::MAX).saturating_add(2);
         while let Some(from) = next.filter(|from: &Bytes| *from < until) {
             let range = RangeRequest::from(with_sort_key(&first_manifest_address(bucket), from)?);
-            let range = RangeRequest { until: until.clone().into(), limit: RANGE_ITEMS_MAX, ..range };
+            let range = RangeRequest { until: until.clone().into(), limit: rows.min(RANGE_ITEMS_MAX), ..range };
+            rows = rows.saturating_mul(2);
             let (items, rest) = self.read_page(range).await?;
             next = rest;
             for (_, found) in items {
@@ -85,6 +92,10 @@ impl<I: RegisterStore> ObjectStore<I> {
                     Some((group, _)) => ((format!("{prefix}{group}{delimiter}"), None), None),
                     None => ((name, Some((created, id))), Some(ListedUpload { id, created, checksum, storage_class })),
                 };
+                // A truncated prefix is also the start of other names.
+                if entry.is_none() && position.0.len() <= NAME_BYTES {
+                    next = next.map(|next| next.max(key_after(&position.0, 0xFF).into()));
+                }
                 if position > after {
                     smallest.insert(position, entry);
                 }

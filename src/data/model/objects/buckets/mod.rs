@@ -26,7 +26,7 @@ use quorate_protocol::types::{
     Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, Expiry, Hlc, OBJECT_GC_TABLE, TableName, WallTime,
 };
 use quorate_protocol::version::Version;
-use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
+use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode, WritePurpose};
 use serde::{Deserialize, Serialize};
 
 use self::config::BucketGeneration;
@@ -35,7 +35,7 @@ use super::error::ObjectError;
 use super::gc_record::gc_record_address;
 use super::invocation::{Target, TargetWrite};
 use super::listing::{decode_name, has_listed_start};
-use super::names::{BucketName, ObjectPath};
+use super::names::{BUCKET_BYTES, BucketName, ObjectPath};
 use super::read::manifest_address;
 use super::record::{self, FormatError};
 use super::store::{
@@ -57,6 +57,8 @@ const CONFIGS_KEY: &str = "all";
 /// The key of the deleted buckets in the GC table. It is not a valid bucket name.
 const DELETED_KEY: &str = "_deleted";
 const BUCKET_RECORD: &str = "bucket record";
+/// The number of uploads that the delete of a bucket aborts concurrently. Each takes two small writes.
+const ABORT_CONCURRENCY: usize = 64;
 
 /// A bucket in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,6 +69,17 @@ pub struct ListedBucket {
     pub created: WallTime,
     /// Whether the bucket keeps versions.
     pub versioning: Versioning,
+}
+
+/// The filter and pagination options for listing buckets.
+#[derive(Debug, Clone, Copy)]
+pub struct BucketListOptions<'a> {
+    /// The prefix that listed names must have.
+    pub prefix: &'a str,
+    /// The name after which the page starts.
+    pub after: &'a str,
+    /// The maximum number of buckets.
+    pub limit: usize,
 }
 
 /// The value of a bucket's record. The flag is not in the configuration, because no write may use a cached one.
@@ -218,10 +231,14 @@ impl<I: RegisterStore> ObjectStore<I> {
             if !uploads.is_empty() && !target.is_undecided().await? {
                 uploads.clear();
             }
-            for (address, found) in uploads {
-                if let Some(upload) = self.skip_undecodable(&address, Upload::of(&found)).flatten() {
-                    self.abandon(name, &upload, address, &found).await?;
+            for batch in uploads.chunks(ABORT_CONCURRENCY) {
+                let mut aborts = Vec::new();
+                for (address, found) in batch {
+                    if let Some(upload) = self.skip_undecodable(address, Upload::of(found)).flatten() {
+                        aborts.push(async move { self.abandon(name, &upload, address.clone(), found).await });
+                    }
                 }
+                try_join_all(aborts).await?;
             }
             match target.write_if(if_unchanged(&found)?, Change::Delete).await? {
                 TargetWrite::Applied(_) | TargetWrite::AppliedEarlier(_) => return Ok(()),
@@ -350,9 +367,51 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Lists all buckets in name order. Fails unless every stripe and every record can be read.
     pub async fn buckets(&self) -> Result<Vec<ListedBucket>, StoreError<I>> {
-        let stripes = try_join_all(bucket_ranges().into_iter().map(|range| self.read_buckets(range, None))).await?;
-        let mut buckets: Vec<_> = stripes.into_iter().flatten().map(|(bucket, _)| bucket).collect();
+        self.list_buckets(BucketListOptions { prefix: "", after: "", limit: usize::MAX }, |_| true).await
+    }
+
+    /// Like [`Self::buckets`], for one page of those for which `is_visible` holds. Any stripe may have the whole page.
+    pub async fn list_buckets(
+        &self,
+        options: BucketListOptions<'_>,
+        is_visible: impl Fn(&BucketName) -> bool + Send + Sync,
+    ) -> Result<Vec<ListedBucket>, StoreError<I>> {
+        let stripes = bucket_ranges().into_iter().map(|range| self.list_stripe(range, options, &is_visible));
+        let mut buckets = try_join_all(stripes).await?.concat();
         buckets.sort_by(|left, right| left.name.cmp(&right.name));
+        buckets.truncate(options.limit);
+        Ok(buckets)
+    }
+
+    /// Reads a stripe until it has supplied a page of buckets.
+    async fn list_stripe(
+        &self,
+        mut range: RangeRequest,
+        options: BucketListOptions<'_>,
+        is_visible: &(impl Fn(&BucketName) -> bool + Sync),
+    ) -> Result<Vec<ListedBucket>, StoreError<I>> {
+        let BucketListOptions { prefix, after, limit } = options;
+        let lowest: Vec<u8> = prefix.max(after).bytes().take(*BUCKET_BYTES.end()).collect();
+        range.stripe_from = range.stripe_from.max(Some(stripe_position(&lowest, &[])));
+        // The record of `after` may be among them.
+        range.limit = u16::try_from(limit).unwrap_or(u16::MAX).saturating_add(1).min(RANGE_ITEMS_MAX);
+        let mut buckets = Vec::new();
+        while range.stripe_from.is_some() && buckets.len() < limit {
+            let (items, rest) = self.read_page(range.clone()).await?;
+            for (position, found) in items {
+                let address = range.address_of(position).ok_or(FormatError::Malformed { what: "sort key" })?;
+                let Some(bucket) = self.decode_listed(&address, &found) else { continue };
+                let name = bucket.name.as_str();
+                if name > prefix && !name.starts_with(prefix) {
+                    return Ok(buckets);
+                }
+                if name >= prefix && name > after && is_visible(&bucket.name) {
+                    buckets.push(bucket);
+                }
+            }
+            range.stripe_from = rest;
+            range.limit = (4 * range.limit).min(RANGE_ITEMS_MAX);
+        }
         Ok(buckets)
     }
 
@@ -447,12 +506,14 @@ impl<I: RegisterStore> ObjectStore<I> {
         range: RangeRequest,
         skipped: Option<&mut SkippedItems<I>>,
     ) -> Result<Vec<(ListedBucket, Bytes)>, StoreError<I>> {
-        let decode = |(address, found): (Address, GetReply)| {
-            let name = bucket_at(&address).ok_or(FormatError::Malformed { what: "bucket name" });
-            let name = self.skip_undecodable(&address, name)?;
-            let BucketRecord { created, versioning, .. } = self.decode_record(&address, &found)?;
-            Some((ListedBucket { name, created, versioning }, found.token))
-        };
+        let decode = |(address, found): (Address, GetReply)| Some((self.decode_listed(&address, &found)?, found.token));
         Ok(self.read_all_skipping(range, skipped).await?.into_iter().filter_map(decode).collect())
+    }
+
+    fn decode_listed(&self, address: &Address, found: &GetReply) -> Option<ListedBucket> {
+        let name = bucket_at(address).ok_or(FormatError::Malformed { what: "bucket name" });
+        let name = self.skip_undecodable(address, name)?;
+        let BucketRecord { created, versioning, .. } = self.decode_record(address, found)?;
+        Some(ListedBucket { name, created, versioning })
     }
 }

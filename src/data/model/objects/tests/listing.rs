@@ -1,18 +1,26 @@
 //! Tests of object listings.
 
+use quorate_protocol::register::{Change, Condition};
+
 use super::*;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Live,
     Deleted,
+    Marker,
     Undecodable,
+}
+
+fn marker() -> Change {
+    Head::default().add(None, None)
 }
 
 fn store(fixture: &Fixture, name: &str, state: State) {
     let address = manifest_address(ObjectPath::new(&fixture.bucket, &object_name(name)));
     match state {
         State::Undecodable => poll_once(fixture.objects.create_register(address.clone(), "garbage".into())).unwrap(),
+        State::Marker => drop(poll_once(fixture.objects.write_if(address.clone(), Condition::None, marker())).unwrap()),
         State::Live | State::Deleted => drop(fixture.put(name, &bytes(1, 1)).unwrap()),
     }
     if state == State::Deleted {
@@ -45,7 +53,10 @@ proptest! {
     fn listing_has_exactly_the_live_objects_and_their_prefixes(
         names in prop::collection::btree_map(
             "[ab/\u{fc}]{1,5}",
-            prop_oneof![2 => Just(State::Live), 3 => Just(State::Deleted), 1 => Just(State::Undecodable)],
+            prop_oneof![
+                2 => Just(State::Live), 3 => Just(State::Deleted), 2 => Just(State::Marker),
+                1 => Just(State::Undecodable),
+            ],
             0..60,
         ),
         prefix in "[ab/]{0,2}",
@@ -73,6 +84,65 @@ fn page_of_directories_takes_one_range_read() {
     (0..200).for_each(|n| store(&fixture, &format!("{}/{n}", n % 50), State::Live));
     let page = poll_once(fixture.objects.list(&fixture.bucket, &ListOptions { limit: 50, ..directories() })).unwrap();
     assert_eq!((page.common_prefixes.len(), page.next, fixture.memory.take_range_reads()), (50, None, 1));
+}
+
+/// Creates one directory for each element of `sizes`, with that many markers and then that many objects.
+fn with_directories(sizes: impl IntoIterator<Item = (usize, usize)>) -> (Fixture, Vec<String>) {
+    let fixture = Fixture::new();
+    let mut listed = Vec::new();
+    for (number, (markers, objects)) in sizes.into_iter().enumerate() {
+        let directory = format!("{number:05}/");
+        for file in 0..markers + objects {
+            store(&fixture, &format!("{directory}{file:04}"), if file < markers { State::Marker } else { State::Live });
+        }
+        listed.extend((objects > 0).then_some(directory));
+    }
+    fixture.memory.set_disputed(false);
+    (fixture, listed)
+}
+
+#[test]
+fn listing_behind_many_deleted_directories_takes_few_range_reads() {
+    let (fixture, listed) = with_directories(std::iter::repeat_n((1, 0), 10_000).chain([(0, 1)]));
+    for limit in [1, 1_000] {
+        assert_eq!(pages(&fixture, ListOptions { limit, ..directories() }).concat(), listed);
+        let reads = fixture.memory.take_range_reads();
+        assert!(reads < 45, "{reads} reads for a limit of {limit}");
+    }
+}
+
+#[test]
+fn large_directories_that_start_with_markers_are_searched_concurrently() {
+    let (fixture, listed) = with_directories((0..100).map(|number| (2, if number % 10 == 9 { 0 } else { 200 })));
+    fixture.memory.set_link(Fixture::with_link(0).memory.set_link(None));
+    let round_trips = fixture.round_trips(async {
+        assert_eq!(fixture.objects.list(&fixture.bucket, &directories()).await?.common_prefixes, listed);
+        Ok(())
+    });
+    let rows = fixture.memory.take_range_rows();
+    assert!(round_trips <= 10 && rows < 5_000, "{round_trips} round trips, {rows} rows");
+}
+
+#[test]
+fn searches_of_uneven_directories_find_exactly_those_with_objects() {
+    let sizes = (0..150).map(|number| ([1, 0, 3, 40, 1][number % 5], [90, 0, 0, 1, 50, 0, 70][number % 7]));
+    let (fixture, listed) = with_directories(sizes);
+    for (limit, is_disputed) in [(1_000, false), (7, false), (1_000, true)] {
+        fixture.memory.set_disputed(is_disputed);
+        assert_eq!(pages(&fixture, ListOptions { limit, ..directories() }).concat(), listed);
+    }
+}
+
+#[test]
+fn unreadable_item_fails_only_a_page_that_needs_it() {
+    let (fixture, listed) = with_directories([(1, 2); 2]);
+    fixture.memory.set_disputed(true);
+    let list_without = |name| {
+        fixture.memory.set_unreadable(Some(manifest_address(ObjectPath::new(&fixture.bucket, &object_name(name)))));
+        poll_once(fixture.objects.list(&fixture.bucket, &directories()))
+    };
+    assert_eq!(list_without("00001/0002").unwrap().common_prefixes, listed);
+    assert!(matches!(list_without("00001/0001"), Err(ObjectError::Store(_))));
 }
 
 #[test]

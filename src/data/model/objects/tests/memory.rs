@@ -79,6 +79,8 @@ struct MemoryState {
     /// The maximum number of items, including tombstones, that one range read passes over.
     page_items_max: Option<usize>,
     range_reads: usize,
+    /// The number of items that range reads have returned.
+    range_rows: usize,
     /// The size of the values that range reads have passed.
     range_bytes: usize,
     /// The items that were reported as undecodable.
@@ -238,6 +240,16 @@ impl MemoryStore {
 
     pub(super) fn take_range_reads(&self) -> usize {
         std::mem::take(&mut self.state().range_reads)
+    }
+
+    pub(super) fn take_range_rows(&self) -> usize {
+        std::mem::take(&mut self.state().range_rows)
+    }
+
+    /// Makes the replicas agree in the next range reads, or disagree on every item.
+    pub(super) fn set_disputed(&self, is_disputed: bool) {
+        let mut state = self.state();
+        state.next_id = state.next_id.next_multiple_of(3) + u64::from(!is_disputed);
     }
 
     pub(super) fn take_undecodable(&self) -> Vec<Address> {
@@ -449,6 +461,7 @@ impl ItemStore for MemoryStore {
             if !reply.versions.is_empty() || !replicas_agree && request.grouping.is_some() {
                 returned_group = request.grouping.as_ref().and_then(|grouping| grouping.prefix_of(address.sort()));
                 items.push((last_key.clone(), replicas_agree.then_some(reply)));
+                state.range_rows += 1;
             }
         }
         Ok(RangeReply { end: true, last_sort_key: last_key, items })

@@ -7,6 +7,7 @@ mod links;
 mod listing;
 mod memory;
 mod omitted_parts;
+mod pages;
 mod races;
 mod reservations;
 mod restore;
