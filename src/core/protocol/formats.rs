@@ -111,10 +111,12 @@ pub enum GatedFix {
     ReservedExtents,
     /// A coordinator offers a put to the other owners, instead of reading from them first.
     OfferedPuts,
+    /// A DynamoDB write bases its index entries on a guess. The readers of release 0.5 could delete those as dead.
+    GuessedEntries,
 }
 
 impl GatedFix {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Witness,
         Self::LastTouch,
         Self::ForwardedDeadline,
@@ -125,6 +127,7 @@ impl GatedFix {
         Self::BatchedRemovals,
         Self::ReservedExtents,
         Self::OfferedPuts,
+        Self::GuessedEntries,
     ];
 
     /// Returns the level whose formats the fix needs.
@@ -147,6 +150,7 @@ impl GatedFix {
             Self::BatchedRemovals => "many versions of an object are deleted together",
             Self::ReservedExtents => "a small object is stored in fewer rounds",
             Self::OfferedPuts => "a put takes one round",
+            Self::GuessedEntries => "a write to a table with an index takes one round less",
         }
     }
 }

@@ -26,6 +26,9 @@ pub enum InjectedBug {
     NoFence,
     /// An absent item whose revision is not the basis of an entry counts as changed.
     AbsentNotFenced,
+    /// An item whose revision is below the basis of an entry counts as changed, although that basis may be the guess of
+    /// a proposal that is chosen later.
+    GuessedBasisNotFenced,
     /// All entries of an item and an index key have one address, so a late delete removes a new one.
     EntryWithoutNonce,
     /// An index entry is written after its item.

@@ -42,8 +42,8 @@ pub(crate) struct Entry {
     pub(crate) item: Address,
     pub(crate) digest: ItemDigest,
     pub(crate) name: EntryName,
-    /// The revision of the item that the writer read, and on which its compare-and-set depends, or the one that
-    /// `summary` describes.
+    /// The revision of the item that the writer read or guessed, and on which its compare-and-set depends, or the one
+    /// that `summary` describes.
     pub(super) basis: Revision,
     pub(super) written_at: WallTime,
     /// Whether the entry is dead, and only waits for its expiry.

@@ -4,8 +4,9 @@
 //! Others must read the item after the entry, and find both of these:
 //!
 //! 1. Neither the content nor the intent names the entry.
-//! 2. The item has an envelope whose revision is not the entry's basis, so the writer's compare-and-set cannot succeed.
-//!    The revision of an absent item proves nothing, because it also changes with the purge horizon.
+//! 2. The item has an envelope whose revision is above the entry's basis, so the writer's compare-and-set cannot
+//!    succeed. A lower revision proves nothing, because the basis may be a guess of a write that has yet to be applied.
+//!    Nor does the revision of an absent item, because it also changes with the purge horizon.
 //!
 //! If only the second fails, a *fence* makes the compare-and-set fail: a write that changes nothing but the revision.
 //!
@@ -64,9 +65,21 @@ enum EntryState {
     Dead,
 }
 
+/// Returns whether `item` can never again have the revision on which the writer of `entry` depends.
+fn has_passed_basis<S: Store>(table: &LeasedTable<S>, entry: &Entry, item: &StoredItem) -> bool {
+    if item.envelope.is_empty() {
+        if table.has_bug(InjectedBug::AbsentNotFenced) {
+            return item.revision != entry.basis;
+        }
+        return false;
+    }
+    if table.has_bug(InjectedBug::GuessedBasisNotFenced) {
+        return item.revision != entry.basis;
+    }
+    item.revision > entry.basis
+}
+
 fn state_of<S: Store>(table: &LeasedTable<S>, entry: &Entry, item: &StoredItem) -> EntryState {
-    let has_changed =
-        item.revision != entry.basis && (!item.envelope.is_empty() || table.has_bug(InjectedBug::AbsentNotFenced));
     match &item.envelope.pending {
         _ if entry.is_retired => EntryState::Undecided,
         _ if item.envelope.content.entries.contains(&entry.name) => EntryState::Named,
@@ -75,7 +88,7 @@ fn state_of<S: Store>(table: &LeasedTable<S>, entry: &Entry, item: &StoredItem) 
         {
             EntryState::Undecided
         }
-        _ if has_changed || table.has_bug(InjectedBug::NoFence) => EntryState::Dead,
+        _ if has_passed_basis(table, entry, item) || table.has_bug(InjectedBug::NoFence) => EntryState::Dead,
         _ if Hlc::at(table.store.now()).ahead_of(entry.written_at) >= FENCE_AGE => EntryState::NeedsFence,
         _ => EntryState::Undecided,
     }

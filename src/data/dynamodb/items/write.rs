@@ -14,8 +14,10 @@
 //! 5. [Settles the result](super::complete), under a table definition that is current after step 4. An acknowledged
 //!    write is therefore in every index and in the stream.
 //!
-//! If the table has no index or stream, the first try skips the read and starts from a *guess*: this node's copy of the
-//! item. Step 4 fails if the guess was stale, and later tries never guess.
+//! The first try skips the read and starts from a *guess*: this node's copy of the item, which may be stale or a
+//! proposal that is not chosen. Only step 4 confirms a guess, and stores the event or the intent that rests on it. A
+//! try that does not get that far answers nothing, and later tries never guess. A wrong guess can leave only entries
+//! that no envelope names.
 //!
 //! If step 4 gets no answer, [`UpdateBatch::write`] asks the owners for the outcome until the request's deadline. If
 //! that fails too, the client gets `InternalServerError`, and whichever node next settles the item does step 5. After
@@ -25,6 +27,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_model::registers::{Snapshot, UpdateBatch, UpdateDeadlines, UpdateQueue, WriteError, join_queue};
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::register::{Condition, Revision};
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -175,11 +178,11 @@ async fn commit<S: Store>(batch: &mut WriteBatch<'_, S>) -> Result<(), WriteErro
         }
 
         // 3. Write the index entries that the new item needs.
-        let envelope = match write_entries(batch, &change).await? {
-            Some(envelope) => envelope,
-            // With nothing to store, the results rest on step 1 alone, so that must have been a read.
-            None if is_guess => continue,
-            None => break,
+        let envelope = match write_entries(batch, &change).await {
+            Ok(Some(envelope)) => envelope,
+            // Without step 4, the results and the error rest on step 1 alone, so that must have been a read.
+            _ if is_guess => continue,
+            unwritten => return unwritten.map(drop),
         };
 
         // 4. Store the new item, unless another writer has changed the revision since step 1.
@@ -233,7 +236,7 @@ struct ItemChange<S> {
 async fn guess_item<S: Store>(oldest: &QueuedWrite<S>, address: &Address) -> Option<Snapshot> {
     // A repeat usually finds its receipt, and writes nothing.
     let is_repeat = oldest.invocation.is_some_and(Invocation::is_repeat);
-    if is_repeat || oldest.attempt.is_some() || has_derived_data(oldest.table.definition()) {
+    if is_repeat || !may_guess(&oldest.table) {
         return None;
     }
     let guess = Snapshot::guess(&oldest.table.store, address).await?;
@@ -241,6 +244,12 @@ async fn guess_item<S: Store>(oldest: &QueuedWrite<S>, address: &Address) -> Opt
         return Some(Snapshot::new(guess.value, guess.revision));
     }
     Some(guess)
+}
+
+/// Returns whether the writes of `table` may start from a guess. With an index, every reader must know that the basis
+/// of an entry can be ahead of its item.
+fn may_guess<S: Store>(table: &LeasedTable<S>) -> bool {
+    table.definition().indexes.is_empty() || table.store.enables(GatedFix::GuessedEntries)
 }
 
 /// Step 1: settles the `stored` item with the lease of the `oldest` write, and starts a draft from the result.
@@ -394,8 +403,8 @@ async fn write_entries<S: Store>(
 /// Builds the envelope with the draft, its event or intent, and the receipts. Writes what the envelope refers to.
 async fn new_envelope<S: Store>(change: &ItemChange<S>) -> Result<Option<Envelope>, Error> {
     let ItemChange { table, address, basis, draft: Ok(draft), receipts, .. } = change else { return Ok(None) };
-    // Entries and archived receipts would stay even if the guess turned out to be wrong.
-    if change.is_guess && (has_derived_data(table.definition()) || receipts.are_due(draft.image().is_none())) {
+    // Step 1 may have renewed the definition. Archived receipts would stay even if the guess turned out to be wrong.
+    if change.is_guess && (!may_guess(table) || receipts.are_due(draft.image().is_none())) {
         return Ok(None);
     }
     let new = match draft.image() {
@@ -484,11 +493,6 @@ fn queue_error<S: Store>(error: &Error) -> Option<WriteError<S::Error>> {
         _ => return None,
     };
     Some(WriteError::NotApplied(S::local_error(Failure::new(code, error.message.clone()))))
-}
-
-/// Returns whether a write to `table` involves more than its item.
-fn has_derived_data(table: &TableDefinition) -> bool {
-    !table.indexes.is_empty() || table.streams.iter().any(|stream| stream.status != StreamStatus::Disabled)
 }
 
 /// Extends the `message` of a delete that a full disk has refused, with the reasons why it may need space in `table`.

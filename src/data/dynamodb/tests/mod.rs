@@ -4,6 +4,7 @@
 //! to the store takes [`LATENCY`] each way, and a [hook](TestCluster::set_hook) can fail or delay it.
 
 mod catalog;
+mod guesses;
 mod index_definitions;
 mod indexes;
 mod items;

@@ -12,6 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::test_util::evaluate;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
+use quorate_protocol::formats::{ClusterFormats, GatedFix};
 use quorate_protocol::merkle::index_order;
 use quorate_protocol::register::{Change, Condition, RegisterState};
 use quorate_protocol::replica::{ItemKey, ScanOrder};
@@ -81,6 +82,8 @@ pub(crate) struct State {
     pub(crate) unreadable: Option<Address>,
     /// The nodes' local copies, if they have any to guess from.
     pub(crate) guesses: Option<BTreeMap<Address, Siblings>>,
+    /// The format levels of the cluster.
+    pub(crate) formats: ClusterFormats,
     /// Whether searches for empty partitions find any.
     pub(crate) finds_empty_partitions: bool,
     /// Whether a late write is dropped after its deadline. Most guarantees must hold without that.
@@ -418,6 +421,10 @@ impl RegisterStore for TestStore {
             }
             false => WriteError::NotApplied(cause),
         })
+    }
+
+    fn enables(&self, fix: GatedFix) -> bool {
+        self.shared.lock().formats.enables(fix)
     }
 
     async fn guess(&self, address: &Address) -> Option<GetReply> {

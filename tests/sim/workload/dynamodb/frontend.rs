@@ -149,6 +149,7 @@ impl Frontend {
         let clocks = node.clocks(now);
         self.store.set_time(clocks.instant, WallTime::from_millis(clocks.wall_time.as_millis() + self.clock_error_ms));
         self.view.lock().clone_from(&node.view);
+        self.store.state().formats = node.view.formats;
         // The HTTP server cancels the request of a client that has left.
         self.calls.retain(|(connection, _)| !connection.is_closed());
         let waker = Waker::from(self.is_woken.clone());

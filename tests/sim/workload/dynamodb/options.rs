@@ -78,6 +78,9 @@ pub struct DynamoDbOptions {
     pub failures: u32,
     /// The probability that a range read is slow, and shows only some of the items that were created meanwhile.
     pub torn_ranges: u32,
+    /// The probability that a guess finds the proposal of a stalled write, as if an earlier attempt had left it on that
+    /// node alone. The write gets the same revision again if the item is ahead of its coordinator's clock.
+    pub unchosen_guesses: u32,
 }
 
 impl DynamoDbOptions {
@@ -90,6 +93,7 @@ impl DynamoDbOptions {
         self.write_stalls = 0;
         self.failures = 0;
         self.torn_ranges = 0;
+        self.unchosen_guesses = 0;
     }
 }
 
@@ -153,6 +157,7 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
         stall_ms_max: rng.pick(&[100, 1_000, 8_000]),
         failures: rng.pick(&[0, 0, 5_000, 30_000]),
         torn_ranges: rng.pick(&[0, 300_000]),
+        unchosen_guesses: 0,
     };
     options.load.registers = RegisterOptions { stalled: rng.pick(&[0, 20_000, 200_000]), ..RegisterOptions::default() };
     let dynamodb = &mut options.load.dynamodb;

@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::WriteError;
-use quorate_protocol::types::DYNAMODB_CATALOG_TABLE;
-use quorate_protocol::wire::{FailureCode, RangeReply, UpdateRequest};
+use quorate_protocol::register::{Change, Condition, ProposalId, Revision};
+use quorate_protocol::types::{DYNAMODB_CATALOG_TABLE, Hlc};
+use quorate_protocol::version::{Version, WriteOrigin};
+use quorate_protocol::wire::{FailureCode, GetReply, RangeReply, UpdateRequest};
 
 use super::options::DynamoDbOptions;
 use crate::cluster::SimCluster;
@@ -64,8 +66,24 @@ impl StoreRequests {
             true => now + self.rng.between(0, self.options.stall_ms_max * MS),
             false => now + self.stall(),
         };
+        let response = failure.or_else(|| self.unchosen_guess(&request));
         let request = StoreRequest { store: store.clone(), id, node, request, earlier_page: None };
-        self.delayed.entry(time).or_default().push((request, failure));
+        self.delayed.entry(time).or_default().push((request, response));
+    }
+
+    /// Sometimes answers a guess with the proposal of a stalled write of its item.
+    fn unchosen_guess(&mut self, request: &RegisterRequest) -> Option<ItemResponse> {
+        let RegisterRequest::Guess(address) = request else { return None };
+        if !self.rng.chance(self.options.unchosen_guesses) {
+            return None;
+        }
+        let proposal = self.delayed.values().flatten().find_map(|(stalled, response)| match &stalled.request {
+            RegisterRequest::Update(update, _) if response.is_none() && update.address == *address => {
+                proposal_of(update)
+            }
+            _ => None,
+        })?;
+        Some(ItemResponse::Guess(Some(proposal)))
     }
 
     /// Takes the cluster's response. The next [`Self::advance`] delivers it, unless it stalls.
@@ -124,6 +142,17 @@ impl StoreRequests {
             false => 0,
         }
     }
+}
+
+/// Returns the item that a conditional put proposes on a coordinator whose clock is behind the item's revision.
+fn proposal_of(update: &UpdateRequest) -> Option<GetReply> {
+    let (Condition::Revision(basis), Change::Put { value, .. }) = (update.condition, &update.change) else {
+        return None;
+    };
+    let revision = basis.as_u64() + 1;
+    let origin = WriteOrigin::new(update.write_id, update.checksum);
+    let version = Version::new(ProposalId::NONE.dot(), Hlc::from_bits(revision), origin, value.clone());
+    Some(GetReply { token: Revision::new(revision).to_token(), versions: vec![version], horizon: Hlc::ZERO })
 }
 
 /// Returns the response to a request that has timed out, whether or not it has taken effect.

@@ -116,6 +116,7 @@ pub(crate) fn expose(options: &mut SimOptions, bug: InjectedBug) {
     let (indexes, streams) = match bug {
         Bug::NoFence
         | Bug::AbsentNotFenced
+        | Bug::GuessedBasisNotFenced
         | Bug::EntryWithoutNonce
         | Bug::EntryAfterItem
         | Bug::SkipMovedItem
@@ -190,6 +191,22 @@ fn provoke(options: &mut SimOptions, bug: InjectedBug) {
             options.nemesis.kinds = vec![Fault::LosePurgeGossip];
             options.nemesis.interval_ms = 600;
             options.nemesis.lull_ms = 0;
+        }
+        // A query finds the entry of a guessed proposal before that is chosen. It needs items that are ahead of a clock.
+        Bug::GuessedBasisNotFenced => {
+            changes.active_items = 1;
+            changes.new_items = 150_000;
+            changes.deletes = 0;
+            changes.same_keys = 0;
+            changes.clock_error_ms = CLOCK_SKEW_MS_MAX_WITH_TTL / 2 + DRIFT_MS_MAX;
+            dynamodb.clients = FIRST_WRITER + 2;
+            dynamodb.duration_ms = 12_000;
+            dynamodb.sweep_ms = 1_000;
+            dynamodb.stalls = 0;
+            dynamodb.write_stalls = 500_000;
+            dynamodb.stall_ms_max = 100;
+            dynamodb.unchosen_guesses = 1_000_000;
+            options.nemesis.clock_skew_ms_max = CLOCK_SKEW_MS_MAX_WITH_TTL;
         }
         Bug::IntentNonceNotNamed => changes.transactions = 500_000,
         Bug::NoRetiredEntry => dynamodb.torn_ranges = 500_000,
