@@ -67,6 +67,16 @@ impl RequestSubmitter for NodeBackend {
             self.enqueue(request, admission.admit_queued(request.body.body_bytes()).await?)
         })
     }
+
+    fn shard_count(&self) -> usize {
+        self.inboxes.len()
+    }
+
+    fn round_trip_max(&self) -> Duration {
+        let reports = self.inboxes.cached_reports();
+        let farthest = reports.filter_map(|(_, report)| report.links.iter().map(|link| link.stats.min_rtt).max());
+        farthest.max().unwrap_or_default()
+    }
 }
 
 impl ClusterView for NodeBackend {

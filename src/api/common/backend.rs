@@ -66,6 +66,12 @@ pub trait RequestSubmitter: Debug + Send + Sync {
 
     /// Like [`Self::submit`], but waits in the client's admission queue while the node is overloaded.
     fn submit_queued<'a>(&'a self, request: &'a ShardRequest<'_>) -> BoxFuture<'a, Result<PendingReply, Failure>>;
+
+    /// Returns the number of the node's shards.
+    fn shard_count(&self) -> usize;
+
+    /// Returns the round-trip time to the farthest peer, without the delays that load adds.
+    fn round_trip_max(&self) -> Duration;
 }
 
 /// A node's ID and its view of the cluster.

@@ -472,6 +472,14 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
 }
 
 impl RequestSubmitter for FakeBackend {
+    fn shard_count(&self) -> usize {
+        1
+    }
+
+    fn round_trip_max(&self) -> Duration {
+        Duration::ZERO
+    }
+
     fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure> {
         let mut state = self.state.lock();
         state.clients.push(request.client.clone());

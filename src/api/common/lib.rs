@@ -13,6 +13,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `backend` | The interfaces to the node, one for each job |
+//! | `request_queue` | The wait and the refusal of requests for linearizable data on an overloaded node |
 //! | `shard_client` | Requests to the node's shards, with their checks and retries |
 //! | `item_store` | The `ItemStore` on which the data models run inside a node |
 //! | `listener`, `limits` | Sockets, TLS, connections, worker threads, and their memory budgets, limits and timeouts |
@@ -43,6 +44,7 @@ mod limits;
 mod listener;
 mod log_limit;
 mod poll_counter;
+mod request_queue;
 pub mod request_record;
 mod shard_client;
 pub mod sigv4;
@@ -71,6 +73,7 @@ pub use log_limit::RateLimitedLog;
 pub use poll_counter::PollCounter;
 pub use quorate_config::memory_plan::BufferKind;
 pub use quorate_transport::memory_budget::{MemoryCharge, Priority};
+pub use request_queue::RequestQueue;
 pub use shard_client::{RetryPolicy, ShardClient};
 pub use stats::{HttpCounters, HttpStats, RouteStats};
 pub use storage_meter::{StorageMeter, StorageReservation};

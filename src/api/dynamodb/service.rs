@@ -1,5 +1,6 @@
 //! The HTTP service that takes a request from its headers to its response.
 
+use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use quorate_dynamodb::{DecodedRequest, Error, ErrorKind, Operation, REQUEST_TIME
 use quorate_frontend::sigv4::{SignedContent, SignedRequest, Verifier, hex_digest, set_response_date, single_header};
 use quorate_frontend::{
     BodyBudget, BufferKind, CONNECTIONS_MAX, ClientIdentity, HttpMemoryBudget, HttpPeer, HttpTimeouts, NodeItemStore,
-    Router, body, request_record,
+    RequestQueue, Router, body, request_record,
 };
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestId, RequestOutcome};
@@ -54,6 +55,7 @@ struct DynamoDbService {
     /// proxy with other clients behind it.
     small_bodies: BodyBudget,
     verifier: Verifier,
+    queue: RequestQueue,
 }
 
 /// The body of a response, with the error that it describes, if any.
@@ -99,6 +101,7 @@ impl DynamoDbShared {
             // One client may use half of a budget.
             small_bodies: budget(HttpMemoryBudget::new(2 * CONNECTIONS_MAX * SMALL_BODY_BYTES, Arc::default())),
             verifier: Verifier::new(self.backend.clone()),
+            queue: RequestQueue::new(self.backend.clone()),
         })
     }
 }
@@ -209,10 +212,6 @@ impl DynamoDbService {
         // The body is now charged to the principal, so release the charge of the client's address.
         let body = buffered.value.clone();
         drop(buffered);
-        let (decoded, memory) = decode(operation, body, memory).await;
-
-        let store = NodeItemStore::new(self.shared.shards.clone(), client, REQUEST_TIMEOUT);
-        let store = store.with_shared_timeout().with_accounting(memory.accounting());
         let requester = SignedRequester {
             backend,
             principal: &principal,
@@ -224,17 +223,33 @@ impl DynamoDbService {
             action: OnceLock::new(),
             is_denied: AtomicBool::new(false),
         };
+        let reply = pin!(self.run(&client, requester, body, memory));
+        Ok(self.queue.run(&client, None, REQUEST_TIMEOUT, reply).await?)
+    }
+
+    /// Decodes the body of a request, and runs its operation.
+    async fn run(
+        &self,
+        client: &ClientIdentity,
+        requester: SignedRequester<'_>,
+        body: Bytes,
+        memory: RequestMemoryGuard,
+    ) -> Reply {
+        let operation = requester.operation;
+        let (decoded, memory) = decode(operation, body, memory).await;
+        let store = NodeItemStore::new(self.shared.shards.clone(), client.clone(), REQUEST_TIMEOUT);
+        let store = store.with_shared_timeout().with_accounting(memory.accounting());
         let session =
             Session { database: &self.shared.database, store, node_store: &self.node_store, requester: &requester };
         let call = decoded.map(|decoded| session.start(decoded));
         let result = tokio::time::timeout(REQUEST_TIMEOUT + TIMEOUT_SLACK, async { call?.await }).await;
         let result = result.unwrap_or_else(|_| Err(abandoned(operation)));
         requester.finish(result.as_ref().err());
-        Ok(match result {
+        match result {
             Ok(json) => Reply { error: None, body: memory.into_response(json) },
             // The error of a failed condition can hold a whole item.
             Err(error) => Reply { body: memory.into_response(error.to_json()), error: Some(error.into()) },
-        })
+        }
     }
 }
 

@@ -6,6 +6,8 @@ use std::time::{Duration, SystemTime};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use quorate_config::server::{DynamoDbConfig, ListenerTls};
 use quorate_frontend::audit::AuditOutcome;
 use quorate_frontend::fake_node::{FakeBackend, SECRET, ScriptedReply, TOKEN, authorize_v4};
@@ -289,4 +291,17 @@ async fn changes_of_tables_are_audited_even_if_the_client_disconnects() {
     let counts = [("AccessDeniedException", 1), ("ResourceInUseException", 1), ("disconnected", 1), ("ok", 1)];
     assert_eq!(stats.operations["CreateTable"].outcomes, counts.into());
     assert_eq!(stats.memory_bytes, 0);
+}
+
+/// The store never answers, so each request runs for its whole time limit. Without the queue, all would time out.
+#[tokio::test]
+async fn flood_is_throttled_before_any_request_times_out() {
+    let node = TestNode::start();
+    node.backend.script(ScriptedReply::Unavailable(FailureCode::TimedOut));
+    let mut flood: FuturesUnordered<_> = (0..1_300).map(|_| node.send_as_peer(get_item())).collect();
+    let (first, _) = flood.next().await.unwrap();
+    assert!(
+        first.starts_with("400") && first.contains("ThrottlingException") && first.contains("not started"),
+        "{first}"
+    );
 }

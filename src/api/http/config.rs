@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use quorate_config::server::HttpConfig;
 use quorate_frontend::{
-    Backend, BindError, BodyBudget, BoundSocket, BufferKind, HttpTimeouts, RetryPolicy, Service, ShardClient, TlsSource,
+    Backend, BindError, BodyBudget, BoundSocket, BufferKind, HttpTimeouts, RequestQueue, RetryPolicy, Service,
+    ShardClient, TlsSource,
 };
 use quorate_pki::{Credentials, Role, TlsError};
 use quorate_protocol::types::TableOwner;
@@ -80,11 +81,13 @@ impl ListenerConfig {
         let body_budget = BodyBudget::new(backend.memory_budget(BufferKind::HttpBodies), self.timeouts.body);
         let reply_memory = backend.memory_budget(BufferKind::HttpResponses);
         let watches = Arc::new(WatchLimits::new(&*backend));
+        let register_queue = Arc::new(RequestQueue::new(backend.clone()));
         let service = move |socket, scheme, kind| {
             let state = AppState {
                 backend: backend.clone(),
                 monitor: monitor.clone(),
                 shards: ShardClient::new(backend.clone(), RetryPolicy::FailFast, TableOwner::Application),
+                register_queue: register_queue.clone(),
                 origin: OriginCheck::new(&self.hosts, scheme, &kind),
                 kind,
                 request_timeout: self.request_timeout,

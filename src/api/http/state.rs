@@ -9,7 +9,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_dynamodb::{Call, DecodedRequest, Session};
 use quorate_frontend::body::{self, BufferedBody};
-use quorate_frontend::{Backend, BodyBudget, ClientIdentity, HttpMemoryBudget, NodeItemStore, ShardClient};
+use quorate_frontend::{
+    Backend, BodyBudget, ClientIdentity, HttpMemoryBudget, NodeItemStore, RequestQueue, ShardClient,
+};
 use quorate_pki::Role;
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::ring::{ClusterMetadata, Member, Tables};
@@ -113,6 +115,8 @@ pub(crate) struct AppState {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) monitor: Arc<dyn Monitor>,
     pub(crate) shards: Arc<ShardClient>,
+    /// The queue of the requests for single linearizable items, which all listeners share.
+    pub(crate) register_queue: Arc<RequestQueue>,
     pub(crate) origin: OriginCheck,
     pub(crate) kind: ListenerKind,
     pub(crate) request_timeout: Duration,

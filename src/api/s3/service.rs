@@ -1,5 +1,6 @@
 //! The HTTP service that takes an S3 request from parsing to its response.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -13,7 +14,7 @@ use futures_util::future::{BoxFuture, Either};
 use parking_lot::Mutex;
 use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::sigv4::set_response_date;
-use quorate_frontend::{HttpPeer, Router, request_record, use_standard_header_case};
+use quorate_frontend::{HttpPeer, NodeItemStore, RequestQueue, Router, request_record, use_standard_header_case};
 use quorate_model::objects::BucketName;
 use quorate_protocol::wire::{ClientInterface, Failure};
 
@@ -29,7 +30,7 @@ use crate::query::Query;
 use crate::request::{S3Request, parse_invocation};
 use crate::response::{self, set_header};
 use crate::state::S3Shared;
-use crate::transfer::storage_quota::{self, FinishOnDrop};
+use crate::transfer::storage_quota::{self, FinishOnDrop, quota_error};
 use crate::{encryption, keep_alive, transfer};
 
 /// The path of the readiness check for load balancers. No bucket can have this name.
@@ -43,6 +44,7 @@ struct S3Service {
     shared: Arc<S3Shared>,
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
     host_names: HostNameGuard,
+    queue: RequestQueue,
 }
 
 /// The facts about a request that its response needs even if the request fails.
@@ -66,7 +68,8 @@ enum AdmittedRequest {
 impl S3Shared {
     /// Returns the router that serves the S3 API. `is_ready` decides the status of the health path.
     pub fn router(self: &Arc<Self>, is_ready: Box<dyn Fn() -> bool + Send + Sync>) -> Arc<dyn Router> {
-        Arc::new(S3Service { shared: self.clone(), is_ready, host_names: HostNameGuard::default() })
+        let queue = RequestQueue::new(self.backend.clone());
+        Arc::new(S3Service { shared: self.clone(), is_ready, host_names: HostNameGuard::default(), queue })
     }
 }
 
@@ -127,7 +130,7 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     let finish = {
         let service = service.clone();
         async move {
-            let result = async { service.run(admitted?).await }.await;
+            let result = async { service.run(&peer, admitted?).await }.await;
             let response = result
                 .inspect_err(S3Error::record)
                 .unwrap_or_else(|error| error_response(&error, uri.path(), &id.to_string()));
@@ -260,21 +263,27 @@ impl S3Service {
         Ok(AdmittedRequest::Operation { request, body_bytes })
     }
 
-    async fn run(&self, admitted: AdmittedRequest) -> S3Result<Response> {
+    async fn run(&self, peer: &HttpPeer, admitted: AdmittedRequest) -> S3Result<Response> {
         let (request, body_bytes) = match admitted {
             AdmittedRequest::Answered(response) => return Ok(response),
             AdmittedRequest::Operation { request, body_bytes } => (request, body_bytes),
         };
+        let response = pin!(self.run_operation(&request, body_bytes));
+        let client = request.caller.identity();
+        self.queue.run(&client, Some(peer), NodeItemStore::DEFAULT_TIMEOUT, response).await.map_err(quota_error)?
+    }
+
+    async fn run_operation(&self, request: &S3Request, body_bytes: Option<u64>) -> S3Result<Response> {
         let operation = request.operation;
-        self.host_names.check(&request).await?;
+        self.host_names.check(request).await?;
         if let (AddressingStyle::AssumedPath(_), Some(bucket)) = (&request.address.style, &request.address.bucket) {
             record_bucket(bucket, ResourceAccess::Authorized);
         }
-        storage_quota::admit_write(&request)?;
-        let _upload = transfer::start_presigned_upload(&request, body_bytes)?;
-        let charge = transfer::reserve_request(&request, operation, body_bytes).await?;
-        let response = request.caller.run(&request).await?;
-        transfer::charge_response(&request, &operation.method, charge, response).await
+        storage_quota::admit_write(request)?;
+        let _upload = transfer::start_presigned_upload(request, body_bytes)?;
+        let charge = transfer::reserve_request(request, operation, body_bytes).await?;
+        let response = request.caller.run(request).await?;
+        transfer::charge_response(request, &operation.method, charge, response).await
     }
 
     fn health(&self) -> S3Result<Response> {

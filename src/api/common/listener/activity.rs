@@ -45,6 +45,8 @@ pub(crate) struct ConnectionActivity {
     is_busy: AtomicBool,
     /// Whether the connection has delivered the headers of at least one request.
     has_request: AtomicBool,
+    /// Whether the handler waits for a part of the request body.
+    is_waiting_for_body: AtomicBool,
     /// Whether a response body has more data to produce.
     is_streaming: AtomicBool,
     /// Whether response data waits for room in the socket.
@@ -72,6 +74,8 @@ pub(crate) struct ConnectionActivity {
 const HEADER_COMPLETE: usize = usize::MAX;
 /// The size up to which a response body is sent at once, so that tracking it is not worth an allocation.
 const UNTRACKED_BYTES_MAX: u64 = 16 * 1024;
+/// The interval at which [`ConnectionActivity::slow_body`] checks a request. A fast client sends a small body sooner.
+const BODY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 impl ConnectionActivity {
@@ -198,6 +202,21 @@ impl ConnectionActivity {
         }
     }
 
+    pub(crate) fn set_waiting_for_body(&self, is_waiting: bool) {
+        self.is_waiting_for_body.store(is_waiting, Ordering::Relaxed);
+    }
+
+    /// Resolves once a check finds the handler waiting for the request body. Never resolves after that has arrived.
+    pub(crate) async fn slow_body(&self) {
+        while !self.is_busy.load(Ordering::Relaxed) {
+            sleep(BODY_CHECK_INTERVAL).await;
+            if self.is_waiting_for_body.load(Ordering::Relaxed) {
+                return;
+            }
+        }
+        std::future::pending::<()>().await;
+    }
+
     /// Records that the request has arrived completely.
     pub(crate) fn on_request_complete(&self) {
         self.is_busy.store(true, Ordering::Relaxed);
@@ -310,6 +329,7 @@ impl<B: HttpBody> TrackedRequestBody<B> {
 
 impl<B> TrackedRequestBody<B> {
     fn record(&mut self, bytes: usize) {
+        self.activity.set_waiting_for_body(false);
         let waited = self.waiting_since.take().map_or_default(|since| since.elapsed());
         if let Some(recorder) = &self.recorder
             && (bytes > 0 || !waited.is_zero())
@@ -335,6 +355,7 @@ impl<B: HttpBody + Unpin> HttpBody for TrackedRequestBody<B> {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
             self.waiting_since.get_or_insert_with(Instant::now);
+            self.activity.set_waiting_for_body(true);
             return Poll::Pending;
         };
         let bytes = frame.iter().flatten().find_map(Frame::data_ref).map_or(0, Buf::remaining);

@@ -10,6 +10,7 @@
 //! A write without an ID gets one from the listener's pool of callers. An error contains the ID only if the outcome is
 //! unknown, because any other failed write can be sent again as a new one.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -18,7 +19,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::{Attempt, ItemStore as _};
-use quorate_model::registers::{self, RegisterStore as _, outcome_name};
+use quorate_model::registers::{self, RegisterStore as _, WriteError, outcome_name};
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
 use quorate_protocol::types::{Address, Consistency, Expiry, WriteId, excerpt};
 use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
@@ -70,8 +71,10 @@ impl ResolutionJson {
 pub(super) async fn read(state: &AppState, parts: &Parts, address: Address) -> Result<Response, ApiError> {
     let timeout = parse_query(state, parts, &address, &READ)?.timeout;
     let preconditions = Preconditions::parse(&parts.headers)?;
-    let store = state.store(client_identity(parts)?, timeout);
-    let item = store.get(GetRequest { address, consistency: Consistency::strict(0) }).await?;
+    let client = client_identity(parts)?;
+    let store = state.store(client, timeout).with_shared_timeout();
+    let get = pin!(store.get(GetRequest { address, consistency: Consistency::strict(0) }));
+    let item = state.register_queue.run(client, None, timeout, get).await??;
     // A 404 takes precedence over the preconditions (RFC 9110, section 13.2.1).
     if !item.versions.is_empty() {
         if !preconditions.if_match_holds(&item) {
@@ -141,7 +144,7 @@ pub(super) async fn post(state: &AppState, parts: &Parts, body: Body) -> Result<
     }
 }
 
-/// Applies `change` if the preconditions of the request hold.
+/// Applies `change` when the request has its turn.
 async fn apply(
     state: &AppState,
     parts: &Parts,
@@ -149,12 +152,29 @@ async fn apply(
     change: Change,
     timeout: Duration,
 ) -> Result<Response, ApiError> {
+    let client = client_identity(parts)?;
+    let store = state.store(client, timeout).with_shared_timeout();
+    let write = pin!(apply_if_preconditions_hold(state, parts, &store, address, change));
+    // The refusal of a repeat would leave the outcome of its earlier attempt unknown.
+    if matches!(supplied_id(&parts.headers), Ok(Some((_, Attempt::Repeat)))) {
+        return write.await;
+    }
+    let result = state.register_queue.run(client, None, timeout, write).await;
+    result.map_err(|failure| ApiError::from_write_error(WriteError::NotApplied(failure)))?
+}
+
+async fn apply_if_preconditions_hold(
+    state: &AppState,
+    parts: &Parts,
+    store: &NodeItemStore,
+    address: Address,
+    change: Change,
+) -> Result<Response, ApiError> {
     let preconditions = Preconditions::parse(&parts.headers)?;
     let token = context_header(&parts.headers)?;
     let supplied = supplied_id(&parts.headers)?;
-    let store = state.store(client_identity(parts)?, timeout).with_shared_timeout();
     if let Some(condition) = preconditions.to_condition() {
-        let decision = send(&store, address, supplied, with_context(condition, &token)?, change).await?;
+        let decision = send(store, address, supplied, with_context(condition, &token)?, change).await?;
         return decision_response(state, parts, &decision);
     }
     // Other preconditions are evaluated here, and the write requires the revision for which they held. A repeat cannot
@@ -172,7 +192,7 @@ async fn apply(
         let Some(revision) = item.revision().filter(|_| holds) else {
             return condition_failed(state, parts, Outcome::ConditionFailed, &item);
         };
-        match send(&store, address.clone(), None, Condition::Revision(revision), change.clone()).await? {
+        match send(store, address.clone(), None, Condition::Revision(revision), change.clone()).await? {
             Decision { outcome: Outcome::ConditionFailed, current: Some(current), .. } => item = current,
             decision => return decision_response(state, parts, &decision),
         }
