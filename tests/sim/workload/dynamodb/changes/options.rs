@@ -192,7 +192,7 @@ fn provoke(options: &mut SimOptions, bug: InjectedBug) {
             options.nemesis.interval_ms = 600;
             options.nemesis.lull_ms = 0;
         }
-        // A query finds the entry of a guessed proposal before that is chosen. It needs items that are ahead of a clock.
+        // A query finds the entry of a guessed proposal before that is chosen, in an item that is ahead of a clock.
         Bug::GuessedBasisNotFenced => {
             changes.active_items = 1;
             changes.new_items = 150_000;
