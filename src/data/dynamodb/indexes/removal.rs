@@ -10,6 +10,9 @@
 //!
 //! If only the second fails, a *fence* makes the compare-and-set fail: a write that changes nothing but the revision.
 //!
+//! The read excludes a guessed proposal that it does not show: I24 (reads settle writes). The write behind it can still
+//! be evaluated again, and gets the same revision if the item is ahead of the coordinator's clock.
+//!
 //! If the item is still in the index, a dead entry is *retired*: it is written again with a TTL that outlasts a page.
 //! A page that has passed the place of the new entry too early then still finds the item by the old one.
 
