@@ -3,8 +3,11 @@
 //! A copy sends nothing until all its bytes are stored, and each retry starts over. As at AWS, a slow one therefore
 //! gets status 200 early, then white space, and then its result or an `Error` document. The SDKs expect both.
 //! Such a response begins only once the operation has supplied its [`EarlyHeaders`], which name the versions.
+//!
+//! `DeleteObjects` is kept alive in the same way.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -28,12 +31,23 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The headers that an operation's response will have if it succeeds. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct EarlyHeaders(Arc<SetOnce<HeaderMap>>);
+pub(super) struct EarlyHeaders(Arc<EarlyState>);
+
+#[derive(Debug, Default)]
+struct EarlyState {
+    headers: SetOnce<HeaderMap>,
+    are_sent: AtomicBool,
+}
 
 impl EarlyHeaders {
     /// Allows the response to begin with these headers.
     pub(super) fn set(&self, headers: HeaderMap) {
-        self.0.set(headers).expect("an operation supplies its headers once");
+        self.0.headers.set(headers).expect("an operation supplies its headers once");
+    }
+
+    /// Returns whether the response has begun, so that a failure can no longer get its own status.
+    pub(super) fn are_sent(&self) -> bool {
+        self.0.are_sent.load(Ordering::Relaxed)
     }
 }
 
@@ -42,13 +56,14 @@ impl EarlyHeaders {
 pub(super) async fn respond(mut operation: BoxFuture<'static, Response>, early: EarlyHeaders) -> Response {
     let headers = async {
         sleep(STATUS_DELAY).await;
-        early.0.wait().await.clone()
+        early.0.headers.wait().await.clone()
     };
     let headers = tokio::select! {
         biased;
         response = &mut operation => return response,
         headers = headers => headers,
     };
+    early.0.are_sent.store(true, Ordering::Relaxed);
     let rest = stream::unfold(Some(operation), |operation| async {
         let mut operation = operation?;
         Some(match timeout(SPACE_INTERVAL, &mut operation).await {

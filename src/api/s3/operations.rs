@@ -257,6 +257,11 @@ impl Operation {
     pub(super) fn is_copy(&self) -> bool {
         self.scope == Scope::Copy
     }
+
+    /// Returns whether a slow request is [kept alive](crate::keep_alive).
+    pub(super) fn may_respond_early(&self) -> bool {
+        self.is_copy() || self.name == "DeleteObjects"
+    }
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
         _ => None,
     };
     let early_headers = match &admitted {
-        Ok(AdmittedRequest::Operation { request, .. }) if request.operation.is_copy() => {
+        Ok(AdmittedRequest::Operation { request, .. }) if request.operation.may_respond_early() => {
             Some(request.early_headers.clone())
         }
         _ => None,

@@ -14,7 +14,7 @@ pub(crate) use self::code::S3ErrorCode;
 pub(crate) type S3Result<T> = Result<T, S3Error>;
 
 /// The contents of an error response.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[error("{}: {message}", .code.as_str())]
 pub(crate) struct S3Error {
     pub(crate) code: S3ErrorCode,

@@ -2,12 +2,22 @@
 //!
 //! A delete with a version ID destroys that version, so it needs `admin`. Any other delete in a versioned bucket only
 //! adds a marker.
+//!
+//! `DeleteObjects` handles its keys concurrently, and the entries of one key in their order. Consecutive entries that
+//! name versions of a key, and have no condition, are deleted in batches.
 
-use axum::http::StatusCode;
+use std::collections::BTreeMap;
+
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
 use quorate_frontend::NodeItemStore;
-use quorate_model::objects::{Deletion, ObjectCondition, ObjectName, ObjectPath, ObjectStore, VersionId, Versioning};
+use quorate_model::objects::{
+    Deletion, Invocation, ObjectCondition, ObjectName, ObjectPath, ObjectStore, REMOVALS_MAX, VersionDelete, VersionId,
+    Versioning,
+};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::conditions::{etag_condition, write_condition};
 use super::versions::{parse_version, requested_version, set_marker, set_version};
@@ -17,12 +27,18 @@ use crate::error::{S3ErrorCode, S3Result, to_s3_error};
 use crate::error_xml::bounded;
 use crate::request::S3Request;
 use crate::response;
+use crate::transfer::budget::BufferUse;
 use crate::transfer::storage_quota::{add_marker, admit_delete};
 use crate::xml::{XmlElement, malformed};
 use crate::xml_writer::XmlWriter;
 
-/// The number of objects that a `DeleteObjects` request deletes concurrently.
-const DELETE_CONCURRENCY: usize = 8;
+/// The number of entries that a `DeleteObjects` request deletes concurrently.
+const DELETE_CONCURRENCY: usize = 64;
+/// The number while memory is scarce. A batch then runs alone.
+const DELETE_CONCURRENCY_MIN: usize = 8;
+/// The memory that is charged for each concurrent entry: the state of its delete, and the largest manifest.
+const ENTRY_BYTES: usize = 48 << 10;
+const DELETE_VERSION: &str = "delete a version by its ID";
 /// Maximum number of objects in a `DeleteObjects` request, as in AWS.
 const DELETE_OBJECTS_MAX: usize = 1000;
 
@@ -50,7 +66,7 @@ impl DeleteTarget {
         if let Some(id) = *version
             && (id != VersionId::NULL || is_versioned().await?)
         {
-            request.caller.require_admin(request.bucket(), "delete a version by its ID")?;
+            request.caller.require_admin(request.bucket(), DELETE_VERSION)?;
             admit_delete(request, name, Some(id), condition).await?;
             let deleted = Box::pin(objects.delete_version(ObjectPath::new(request.bucket(), name), id, condition));
             return deleted.await.map_err(to_s3_error);
@@ -81,15 +97,113 @@ impl DeleteEntry {
         })
     }
 
-    async fn apply(&self, request: &S3Request, position: u16, versioning: Versioning) -> S3Result<Deletion> {
-        let target = DeleteTarget {
+    fn target(&self) -> S3Result<DeleteTarget> {
+        Ok(DeleteTarget {
             version: parse_version("VersionId", self.version_id.as_deref())?,
             condition: self.etag.as_deref().map_or(Ok(ObjectCondition::None), etag_condition)?,
             name: object_name(&self.key)?,
+        })
+    }
+}
+
+/// A valid entry of a `DeleteObjects` request.
+struct NumberedTarget {
+    position: u16,
+    target: DeleteTarget,
+}
+
+/// The execution of a `DeleteObjects` request.
+struct BulkDelete<'a> {
+    request: &'a S3Request,
+    versioning: Versioning,
+    concurrency: usize,
+    /// One permit for each entry that may be in progress.
+    permits: Semaphore,
+    /// The results of the finished entries, by position.
+    results: Mutex<BTreeMap<u16, S3Result<Deletion>>>,
+}
+
+impl BulkDelete<'_> {
+    /// Applies the entries, and stops at the first that finds the owners unavailable. The other keys have the same
+    /// owners, and each would wait for them in turn.
+    async fn run(&self, entries: &[DeleteEntry]) -> S3Result<()> {
+        let mut by_key: BTreeMap<&str, Vec<NumberedTarget>> = BTreeMap::new();
+        for (position, entry) in (0..).zip(entries) {
+            match entry.target() {
+                Ok(target) => by_key.entry(&entry.key).or_default().push(NumberedTarget { position, target }),
+                Err(error) => self.record(position, Err(error))?,
+            }
+        }
+        let keys: Vec<_> = by_key.into_values().collect();
+        let deletes = stream::iter(0..keys.len()).map(|index| self.delete_key(&keys[index]));
+        deletes.buffer_unordered(self.concurrency).try_collect().await
+    }
+
+    async fn delete_key(&self, entries: &[NumberedTarget]) -> S3Result<()> {
+        let runs = entries.chunk_by(|one, next| self.batched(one).is_some() && self.batched(next).is_some());
+        let batches: Vec<_> = runs.flat_map(|run| run.chunks(REMOVALS_MAX)).collect();
+        for batch in batches {
+            let results = match Box::pin(self.delete_batch(batch)).await {
+                Ok(deletions) => deletions.into_iter().map(|deletion| deletion.map(Ok)).collect(),
+                Err(error) => vec![Some(Err(error)); batch.len()],
+            };
+            for (entry, result) in batch.iter().zip(results) {
+                let result = match result {
+                    Some(result) => result,
+                    None => self.delete_alone(entry).await,
+                };
+                self.record(entry.position, result)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the version that an entry names, if a batch may delete it.
+    fn batched(&self, entry: &NumberedTarget) -> Option<VersionDelete> {
+        let id = entry.target.version?;
+        let is_batched = self.versioning == Versioning::Enabled && entry.target.condition == ObjectCondition::None;
+        is_batched.then(|| VersionDelete { id, invocation: self.invocation(entry) })
+    }
+
+    /// Deletes versions of one key together. Returns `None` for each entry that must be applied alone.
+    async fn delete_batch(&self, batch: &[NumberedTarget]) -> S3Result<Vec<Option<Deletion>>> {
+        let request = self.request;
+        let [NumberedTarget { target: first, .. }, _, ..] = batch else { return Ok(vec![None]) };
+        request.caller.require_admin(request.bucket(), DELETE_VERSION)?;
+        let _permits = self.acquire(batch.len()).await;
+        // A bucket without room admits a batch only if that frees space.
+        match admit_delete(request, &first.name, first.version, &first.condition).await {
+            Err(error) if error.code == S3ErrorCode::SlowDown => return Ok(vec![None; batch.len()]),
+            admitted => admitted?,
+        }
+        let deletes: Vec<_> = batch.iter().filter_map(|entry| self.batched(entry)).collect();
+        let path = ObjectPath::new(request.bucket(), &first.name);
+        request.objects().delete_versions(path, &deletes).await.map_err(to_s3_error)
+    }
+
+    async fn delete_alone(&self, entry: &NumberedTarget) -> S3Result<Deletion> {
+        let _permit = self.acquire(1).await;
+        let objects = self.request.objects().with_invocation(self.invocation(entry));
+        entry.target.delete(self.request, objects, Some(self.versioning)).await
+    }
+
+    /// A request may list one key several times, with different versions or conditions.
+    fn invocation(&self, entry: &NumberedTarget) -> Option<Invocation> {
+        self.request.invocation.map(|invocation| invocation.scoped(&entry.position.to_be_bytes()))
+    }
+
+    async fn acquire(&self, entries: usize) -> SemaphorePermit<'_> {
+        let permits = u32::try_from(entries.min(self.concurrency)).expect("the concurrency is small");
+        self.permits.acquire_many(permits).await.expect("the semaphore is never closed")
+    }
+
+    /// Stores the result of an entry, or returns it if it ends the request.
+    fn record(&self, position: u16, result: S3Result<Deletion>) -> S3Result<()> {
+        match result {
+            Err(error) if error.code == S3ErrorCode::ServiceUnavailable => return Err(error),
+            result => self.results.lock().insert(position, result),
         };
-        // A request may list one key several times, with different versions or conditions.
-        let invocation = request.invocation.map(|invocation| invocation.scoped(&position.to_be_bytes()));
-        target.delete(request, request.objects().with_invocation(invocation), Some(versioning)).await
+        Ok(())
     }
 }
 
@@ -115,12 +229,30 @@ pub(crate) async fn delete_many(request: &S3Request) -> S3Result<Response> {
     }
     let entries = objects.into_iter().map(DeleteEntry::parse).collect::<S3Result<Vec<_>>>()?;
     let versioning = versioning::read(request).await?;
-    let results = stream::iter((0..).zip(entries))
-        .map(|(position, entry)| async move { (entry.apply(request, position, versioning).await, entry) });
-    let mut results = results.buffered(DELETE_CONCURRENCY);
+    request.early_headers.set(HeaderMap::new());
+    let bytes = entries.len().min(DELETE_CONCURRENCY).saturating_sub(DELETE_CONCURRENCY_MIN) * ENTRY_BYTES;
+    let charge = request.shared.transfers.try_reserve(&request.caller.identity(), bytes, BufferUse::Concurrency);
+    let concurrency = if charge.is_some() { DELETE_CONCURRENCY } else { DELETE_CONCURRENCY_MIN };
+    let permits = Semaphore::new(concurrency);
+    let bulk = BulkDelete { request, versioning, concurrency, permits, results: Mutex::default() };
+    if let Err(error) = bulk.run(&entries).await {
+        if !request.early_headers.are_sent() {
+            return Err(error);
+        }
+        // A client that expects no `Error` document after status 200 would take it for a result without errors.
+        error.record();
+        let mut results = bulk.results.lock();
+        for (position, _) in (0..).zip(&entries) {
+            results.entry(position).or_insert_with(|| Err(error.clone()));
+        }
+    }
+    Ok(delete_result(entries.into_iter().zip(bulk.results.into_inner().into_values()), is_quiet))
+}
+
+fn delete_result(results: impl Iterator<Item = (DeleteEntry, S3Result<Deletion>)>, is_quiet: bool) -> Response {
     let mut xml = XmlWriter::new("DeleteResult");
     let mut errors = Vec::new();
-    while let Some((result, DeleteEntry { key, version_id, .. })) = results.next().await {
+    for (DeleteEntry { key, version_id, .. }, result) in results {
         match result {
             Ok(_) if is_quiet => {}
             Ok(deletion) => {
@@ -130,8 +262,6 @@ pub(crate) async fn delete_many(request: &S3Request) -> S3Result<Response> {
                 }
                 xml.text("Key", &key).optional("VersionId", version_id).close();
             }
-            // The other keys have the same owners, and each would wait for them in turn.
-            Err(error) if error.code == S3ErrorCode::ServiceUnavailable => return Err(error),
             Err(error) => errors.push((error, key, version_id)),
         }
     }
@@ -139,5 +269,5 @@ pub(crate) async fn delete_many(request: &S3Request) -> S3Result<Response> {
         xml.open("Error").text("Code", error.code.as_str()).text("Key", &bounded(&key));
         xml.text("Message", &bounded(&error.message)).optional("VersionId", version_id.as_deref().map(bounded)).close();
     }
-    Ok(xml.respond())
+    xml.respond()
 }

@@ -121,6 +121,32 @@ async fn put_stores_an_object_despite_transient_failures() {
 }
 
 #[tokio::test]
+async fn delete_objects_applies_the_entries_of_a_key_in_order_and_reports_each() {
+    let (_, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    assert_eq!(send(&s3, "PUT", "/photos?versioning", enabled).await.status(), 200);
+    let mut entries = Vec::new();
+    for (method, key) in [[("PUT", "b"), ("PUT", "a")]; 70].concat().into_iter().chain([("DELETE", "a")]) {
+        let response = send(&s3, method, &format!("/photos/{key}"), "").await;
+        let id = response.headers()["x-amz-version-id"].to_str().unwrap();
+        entries.push(format!("<Key>{key}</Key><VersionId>{id}</VersionId>"));
+    }
+    // The first condition holds only before the versions of its key are deleted, and the second would too.
+    let mut objects = entries.clone();
+    objects[0] += "<ETag>*</ETag>";
+    objects.extend(["<Key>b</Key><ETag>*</ETag>", "<Key>a</Key><VersionId>x</VersionId>"].map(String::from));
+    let document = format!("<Delete><Object>{}</Object></Delete>", objects.join("</Object><Object>"));
+    let result = send(&s3, "POST", "/photos?delete", &document).await.into_body();
+    let deleted: Vec<_> = result.split("<Deleted>").skip(1).collect();
+    assert!(deleted.len() == 141 && deleted.iter().zip(&entries).all(|(result, entry)| result.contains(entry)));
+    assert!(deleted[140].contains("<DeleteMarker>") && result.matches("<DeleteMarker>").count() == 1);
+    let codes: Vec<_> = result.split("<Code>").skip(1).filter_map(|rest| rest.split('<').next()).collect();
+    assert_eq!(codes, ["NoSuchKey", "InvalidArgument"]);
+    assert_eq!(send(&s3, "DELETE", "/photos", "").await.status(), 204);
+}
+
+#[tokio::test]
 async fn late_attempt_of_an_sdk_request_spares_a_newer_object() {
     let (_, s3) = open();
     send(&s3, "PUT", "/photos", "").await;

@@ -89,6 +89,8 @@ pub use tags::{TagError, validate_tag};
 pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, first_manifest_address};
 pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
 pub use usage::{MANIFEST_BYTES_MIN, added_bytes, manifest_bytes};
+pub use versions::delete::VersionDelete;
+pub use versions::head::REMOVALS_MAX;
 pub use versions::injected_bug::VersionBug;
 pub use versions::listing::{ListedVersion, VersionListing};
 pub use versions::reservation::{Announcement, EarlyResponse};

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The format version byte at the start of all stored object metadata. No other version exists so far.
-const FORMAT: u8 = 1;
+/// The format version byte at the start of stored object metadata, unless a record needs a later one.
+pub(super) const FORMAT: u8 = 1;
 
 /// The size limit of a record that has only numbers, an object name or checksums.
 pub(super) const SMALL_RECORD_BYTES_MAX: usize = 2048;
@@ -31,7 +31,12 @@ pub enum FormatError {
 
 /// Encodes the metadata of an object, bucket or upload for storage in an item.
 pub(super) fn encode(record: &impl Serialize) -> Bytes {
-    postcard::to_vec(&(FORMAT, record)).expect("postcard can serialize every object store record").into()
+    encode_as(FORMAT, record)
+}
+
+/// Like [`encode`], with the given format byte.
+pub(super) fn encode_as(format: u8, record: &impl Serialize) -> Bytes {
+    postcard::to_vec(&(format, record)).expect("postcard can serialize every object store record").into()
 }
 
 /// Decodes the metadata of an object, bucket or upload from an item's value. `what` names the kind of metadata in
@@ -41,17 +46,27 @@ pub(super) fn decode<T: DeserializeOwned>(
     value: &[u8],
     bytes_max: usize,
 ) -> Result<T, FormatError> {
+    decode_as(FORMAT, what, value, bytes_max)
+}
+
+/// Like [`decode`], for a value that must have the given format byte.
+pub(super) fn decode_as<T: DeserializeOwned>(
+    format: u8,
+    what: &'static str,
+    value: &[u8],
+    bytes_max: usize,
+) -> Result<T, FormatError> {
     match value.split_first() {
-        Some((&FORMAT, _)) if value.len() > bytes_max => Err(FormatError::Malformed { what }),
-        Some((&FORMAT, record)) => postcard::from_bytes_exact(record).map_err(|_| FormatError::Malformed { what }),
-        Some((&found, _)) => Err(FormatError::UnsupportedFormat { what, found }),
+        Some((&found, _)) if found != format => Err(FormatError::UnsupportedFormat { what, found }),
+        Some(_) if value.len() > bytes_max => Err(FormatError::Malformed { what }),
+        Some((_, record)) => postcard::from_bytes_exact(record).map_err(|_| FormatError::Malformed { what }),
         None => Err(FormatError::Malformed { what }),
     }
 }
 
 /// Decodes the first fields of a record from the start of its value. Returns `None` if they are malformed or cut off.
-pub(super) fn decode_start<T: DeserializeOwned>(start: &[u8]) -> Option<T> {
-    postcard::take_from_bytes(start.strip_prefix(&[FORMAT])?).ok().map(|(fields, _)| fields)
+pub(super) fn decode_start<T: DeserializeOwned>(format: u8, start: &[u8]) -> Option<T> {
+    postcard::take_from_bytes(start.strip_prefix(&[format])?).ok().map(|(fields, _)| fields)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The calls of the clients. Each attempt runs in a random process, and keeps running after its client has given up.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
@@ -13,7 +14,7 @@ use futures_util::future::select;
 use quorate_model::item_store::{Attempt, ItemStore as _};
 use quorate_model::objects::{
     Announcement, Deletion, EarlyResponse, Invocation, ObjectCondition, ObjectError, ObjectInfo, ObjectStore,
-    PartSelection, VersionId,
+    PartSelection, VersionDelete, VersionId,
 };
 use quorate_protocol::purge::PurgeEpoch;
 
@@ -132,6 +133,14 @@ impl Client {
                     Action::Add { content: Some(content), id: None }
                 }
                 6..8 => Action::Add { content: None, id: None },
+                8..12
+                    if self.options.batches > 0
+                        && bucket.is_versioned.get()
+                        && self.rng.chance(self.options.batches) =>
+                {
+                    self.remove_many(&bucket, object).await;
+                    continue;
+                }
                 8..12 => Action::Remove(id),
                 12..14 => Action::Tag(id_or_current, self.new_tags()),
                 kind => {
@@ -199,6 +208,41 @@ impl Client {
             call.ended = Some(access.now());
             self.shared.stats.borrow_mut().retried += u64::from(is_retry);
             return access.history(object, |history| history.calls[index] = call);
+        }
+    }
+
+    /// Deletes several versions as `DeleteObjects` does, and records a call for each.
+    async fn remove_many(&mut self, bucket: &Rc<SimBucket>, object: usize) {
+        let ids: BTreeSet<_> = (0..self.rng.between(2, 4)).map(|_| self.choose_id(bucket, object)).collect();
+        let access = self.access(bucket);
+        let began = access.now();
+        let call = |action, ended| Call { action, condition: Condition::None, began, ended, may_be_unversioned: false };
+        let first_call = access.history(object, |history| {
+            history.calls.extend(ids.iter().map(|id| call(Action::Remove(*id), None)));
+            history.calls.len() - ids.len()
+        });
+        let invocation_id = self.next_serial().to_be_bytes();
+        let epoch = self.shared.epoch.get();
+        for attempt in [Attempt::First].into_iter().chain([Attempt::Repeat].repeat(ATTEMPTS_MAX - 1)) {
+            let request = Invocation::new("key", &invocation_id, attempt);
+            let delete = |(position, id)| VersionDelete { id, invocation: Some(request.scoped(&[position])) };
+            let deletes: Vec<_> = (0..).zip(ids.iter().copied()).map(delete).collect();
+            let execute = async move |access: BucketAccess| delete_versions(&access, object, &deletes).await;
+            let Some(Ok(deletions)) = self.attempt(bucket, epoch, execute).await else {
+                self.pause(self.options.timeout_ms / 2).await;
+                continue;
+            };
+            for ((index, id), deletion) in (first_call..).zip(ids).zip(deletions) {
+                let absent = Action::Read(Some(id), None);
+                if attempt == Attempt::Repeat {
+                    // A retry shows only that the version is gone.
+                    access.record(object, began, absent);
+                    continue;
+                }
+                let action = if deletion == Deletion::Absent { absent } else { Action::Remove(id) };
+                access.history(object, |history| history.calls[index] = call(action, Some(access.now())));
+            }
+            return;
         }
     }
 
@@ -278,6 +322,24 @@ impl Client {
         self.shared.last_serial.set(self.shared.last_serial.get() + self.rng.between(1, 2));
         self.shared.last_serial.get()
     }
+}
+
+/// Deletes versions in a batch, and then those that it has left.
+async fn delete_versions(
+    access: &BucketAccess,
+    object: usize,
+    deletes: &[VersionDelete],
+) -> Result<Vec<Deletion>, Failure> {
+    let path = access.path(object);
+    let mut deletions = Vec::new();
+    for (delete, deletion) in deletes.iter().zip(access.objects().delete_versions(path, deletes).await?) {
+        let objects = access.objects().with_invocation(delete.invocation);
+        deletions.push(match deletion {
+            Some(deletion) => deletion,
+            None => objects.delete_version(path, delete.id, &ObjectCondition::None).await?,
+        });
+    }
+    Ok(deletions)
 }
 
 /// Starts a multipart upload with one part. Some have another attempt of that part, which the completion omits.

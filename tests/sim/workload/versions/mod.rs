@@ -77,6 +77,7 @@ impl Process {
     fn poll(&mut self, sim: &SimCluster) -> bool {
         let wall_time = WallTime::from_millis(sim.wall_clock().saturating_add_signed(self.clock_offset));
         self.store.set_time(Instant::from_nanos(sim.now), wall_time);
+        self.store.state().formats = sim.nodes[0].metadata.formats();
         // An attempt is not recognized after its receipt may have been purged.
         self.tasks.retain(|task| task.call_epoch.is_none_or(|epoch| !is_too_old(sim, epoch)));
         let waker = Waker::from(self.is_woken.clone());

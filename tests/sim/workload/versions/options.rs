@@ -34,6 +34,8 @@ pub struct VersionOptions {
     pub multipart: u32,
     /// The probability that any other put is a copy, whose source may be so slow that it announces its version ID.
     pub copies: u32,
+    /// The probability that a delete by ID names several versions.
+    pub batches: u32,
     /// The time after which a client gives up on an attempt, which keeps running, in milliseconds.
     pub timeout_ms: u64,
     /// The probability that a request to the store stalls before it is sent.
@@ -103,6 +105,7 @@ fn add_clients(options: &mut SimOptions) {
         stall_ms_max: rng.pick(&[100, 500, 2_000]),
         crashes: rng.pick(&[0, 0, 5_000, 20_000]),
         copies: rng.pick(&[0, 200_000, 600_000]),
+        batches: rng.pick(&[0, 300_000, 800_000]),
     };
 }
 
@@ -126,7 +129,14 @@ pub(crate) fn expose(options: &mut SimOptions, bug: VersionBug) {
     load.stall_ms_max = 300;
     load.rules = 0;
     load.copies = 0;
+    load.batches = 0;
     match bug {
+        VersionBug::SettleOneRemoval | VersionBug::PromoteRemovedVersion | VersionBug::ReleaseOneRemoval => {
+            load.batches = 1_000_000;
+            load.writes_per_object = 24;
+            load.stalls = 0;
+            load.write_stalls = 0;
+        }
         VersionBug::AcceptOtherVersionId | VersionBug::ReservedIdIgnoresConditions => {
             load.multipart = 0;
             load.copies = 600_000;

@@ -404,7 +404,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<LifecycleStats, StoreError<I>> {
         let mut stats = LifecycleStats::default();
         let first = scans.len().saturating_sub(STEP_DELETES_MAX);
-        let selected = join_all(scans[first..].iter().map(|scan| scan.select(self, bucket, &enabled.rules))).await;
+        let step = &scans[first..];
+        let selected = join_all(step.iter().map(|scan| scan.select(self, bucket, &enabled.rules, step.len()))).await;
         let has_deletes = selected.iter().flatten().any(|due| !due.is_empty());
         let deadline = self.items.instant().after(UNVERSIONED_WRITE_TIMEOUT);
         if has_deletes && self.enabled_rules(bucket).await?.as_ref() != Some(enabled) {

@@ -49,6 +49,7 @@ pub(super) struct MemoryStore {
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent fault")]
 struct MemoryState {
     items: BTreeMap<Address, Siblings>,
     /// A write that stays in flight until `deliver_delayed`.
@@ -214,6 +215,10 @@ impl MemoryStore {
 
     pub(super) fn live_addresses(&self) -> Vec<Address> {
         self.state().items.iter().filter(|(_, item)| !item.is_deleted()).map(|(address, _)| address.clone()).collect()
+    }
+
+    pub(super) fn set_old_formats(&self, has_old_formats: bool) {
+        self.state().has_old_formats = has_old_formats;
     }
 
     pub(super) fn fill_disk(&self) {

@@ -1,5 +1,6 @@
 //! Tests of the object store against an in-memory item store.
 
+mod batches;
 mod bucket_config;
 mod clocks;
 mod invocations;

@@ -28,7 +28,7 @@ impl Fixture {
     }
 
     /// Returns a view of the same store whose writers do not take turns with those of this one.
-    fn other_node(&self) -> Self {
+    pub(super) fn other_node(&self) -> Self {
         let memory = self.memory.with_new_session();
         Self { objects: ObjectStore::new(memory.clone()), memory, bucket: self.bucket.clone() }
     }
@@ -130,6 +130,8 @@ enum Request {
     AddMarker,
     /// Deletes the initial version with this index, where 0 is the oldest.
     Destroy(usize),
+    /// Deletes the other initial versions in one batch.
+    DestroyAllBut(usize),
     /// Tags the initial version with this index.
     Tag(usize),
     Collect,
@@ -163,6 +165,12 @@ impl History {
                 node.destroy(self.initial[index]).await.unwrap();
                 self.versions.borrow_mut().remove(&self.initial[index]);
             }
+            Request::DestroyAllBut(index) => {
+                let mut ids = self.initial.to_vec();
+                ids.remove(index);
+                node.destroy_all(&ids, None).await.unwrap();
+                self.versions.borrow_mut().retain(|id, _| !ids.contains(id));
+            }
             Request::Tag(index) => {
                 let tags = BTreeMap::from([("seed".to_owned(), seed.to_string())]);
                 let id = self.initial[index];
@@ -183,12 +191,14 @@ impl History {
     }
 }
 
-const REQUESTS: [Request; 8] = [
+const REQUESTS: [Request; 10] = [
     Request::Put,
     Request::AddMarker,
     Request::Destroy(0),
     Request::Destroy(1),
     Request::Destroy(2),
+    Request::DestroyAllBut(0),
+    Request::DestroyAllBut(2),
     Request::Tag(0),
     Request::Tag(2),
     Request::Collect,
@@ -615,7 +625,7 @@ fn versioned_overwrite_takes_at_most_four_more_round_trips() {
     }
 }
 
-fn noncurrent_rule(days: u32, newer_versions: Option<u32>) -> LifecycleRule {
+pub(super) fn noncurrent_rule(days: u32, newer_versions: Option<u32>) -> LifecycleRule {
     let noncurrent = Some(NoncurrentExpiration { days: Some(days), newer_versions });
     LifecycleRule { is_enabled: true, noncurrent, ..LifecycleRule::default() }
 }

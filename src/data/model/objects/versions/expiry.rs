@@ -9,7 +9,7 @@ use quorate_protocol::types::{Instant, WallTime};
 
 use super::VersionId;
 use super::enabling::UNVERSIONED_WRITE_TIMEOUT;
-use super::head::Head;
+use super::head::{Head, REMOVALS_MAX};
 use super::injected_bug::{VersionBug, has_bug};
 use super::rows::{RowReader, VersionReader};
 use crate::objects::buckets::lifecycle::LifecycleRule;
@@ -22,8 +22,8 @@ use crate::registers::RegisterStore;
 
 /// The number of versions of one object that a step reads.
 const STEP_VERSIONS_MAX: usize = 256;
-/// The number of versions of one object that a step deletes. It deletes them one after another.
-const STEP_DELETES_MAX: usize = 8;
+/// The number of versions that the concurrent scans of a step delete together.
+const STEP_DELETES_MAX: usize = 256;
 
 /// The unfinished scan of one object.
 #[derive(Debug, Clone)]
@@ -63,6 +63,15 @@ impl DueVersions {
     pub(in crate::objects) const fn is_empty(&self) -> bool {
         self.noncurrent.is_empty() && self.marker.is_none()
     }
+
+    /// Fails unless the versions `ids` are still due. The head then has had no edits beyond the count `edits`.
+    fn check<E: std::error::Error>(&self, head: &Head, edits: u64, ids: &[VersionId]) -> Result<(), ObjectError<E>> {
+        if has_bug(VersionBug::ExpireAfterEdit) {
+            return Ok(());
+        }
+        let spares_current = head.current_id().is_none_or(|id| !ids.contains(&id) || self.marker == Some(id));
+        if head.edits == edits && spares_current { Ok(()) } else { Err(ObjectError::Contended) }
+    }
 }
 
 impl VersionScan {
@@ -70,12 +79,13 @@ impl VersionScan {
         Self { name, position: None, failures: 0 }
     }
 
-    /// Reads the next versions, and returns those that are due.
+    /// Reads the next versions, and returns those that are due. `scans` is the number of scans in the step.
     pub(in crate::objects) async fn select<I: RegisterStore>(
         &self,
         store: &ObjectStore<I>,
         bucket: &BucketName,
         rules: &[LifecycleRule],
+        scans: usize,
     ) -> Result<DueVersions, StoreError<I>> {
         let name = &self.name;
         let path = ObjectPath::new(bucket, name);
@@ -123,7 +133,7 @@ impl VersionScan {
                     return Ok(due);
                 }
             }
-            if due.noncurrent.len() == STEP_DELETES_MAX {
+            if due.noncurrent.len() >= (STEP_DELETES_MAX / scans).min(REMOVALS_MAX) {
                 break;
             }
         }
@@ -141,22 +151,28 @@ impl VersionScan {
         deleted: &mut u64,
     ) -> Result<bool, StoreError<I>> {
         let mut edits = due.edits;
-        for id in due.noncurrent.into_iter().chain(due.marker) {
+        let path = ObjectPath::new(bucket, &self.name);
+        let mut remaining = due.noncurrent.as_slice();
+        let check = |head: &Head| due.check(head, due.edits, &due.noncurrent);
+        if remaining.len() > 1
+            && let Some(deletions) = store.delete_batch(path, remaining, Some(deadline), check).await?
+        {
+            if deletions.contains(&Deletion::Absent) {
+                return Err(ObjectError::Contended);
+            }
+            edits = edits.wrapping_add(1);
+            *deleted += deletions.len() as u64;
+            self.failures = 0;
+            remaining = &[];
+        }
+        for &id in remaining.iter().chain(&due.marker) {
             // On a slow link, the next step selects the remaining versions again, and gets a new deadline.
             if edits != due.edits && deadline.since(store.items.instant()) < UNVERSIONED_WRITE_TIMEOUT / 2 {
                 self.position = self.position.map(|position| ScanPosition { edits, ..position });
                 return Ok(true);
             }
-            let check = |head: &Head| {
-                if has_bug(VersionBug::ExpireAfterEdit) {
-                    return Ok(());
-                }
-                let is_due = head.edits == edits && (head.current_id() != Some(id) || due.marker == Some(id));
-                if is_due { Ok(()) } else { Err(ObjectError::Contended) }
-            };
-            if store.delete_version_if(ObjectPath::new(bucket, &self.name), id, Some(deadline), check).await?
-                == Deletion::Absent
-            {
+            let check = |head: &Head| due.check(head, edits, &[id]);
+            if store.delete_version_if(path, id, Some(deadline), check).await? == Deletion::Absent {
                 return Err(ObjectError::Contended);
             }
             edits = edits.wrapping_add(1);

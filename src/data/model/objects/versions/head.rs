@@ -1,5 +1,8 @@
 //! The head of an object: the item that holds its current version and its pending change.
 
+use std::collections::BTreeSet;
+use std::slice;
+
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Revision};
 use quorate_protocol::types::{Expiry, Hlc};
@@ -14,6 +17,12 @@ use crate::objects::record::{self, FormatError};
 
 /// The maximum size of a head in bytes: two manifests, with their IDs and times.
 const HEAD_BYTES_MAX: usize = 2 * MANIFEST_BYTES_MAX + 128;
+/// The maximum number of versions that one write of a head removes. Their rows are handled concurrently, so that such
+/// a write takes no more round trips than a put with which it competes.
+pub const REMOVALS_MAX: usize = 64;
+/// The format byte of a head with [`PendingChange::RemoveMany`]. An older client must not take that head for a
+/// malformed one, which a delete may replace.
+const BATCH_FORMAT: u8 = 2;
 
 /// The decoded head of an object. The default is that of an absent object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,18 +31,20 @@ pub(in crate::objects) struct Head {
     pub(in crate::objects) is_versioned: bool,
     /// The current version. A stored head lacks one from the deletion of its last version until it is settled.
     pub(in crate::objects) current: Option<ObjectVersion>,
-    /// The latest change of a row, which may or may not be settled.
+    /// The latest change of rows, which may or may not be settled.
     pub(in crate::objects) pending: Option<PendingChange>,
-    /// The number of deletes by ID and of changes to noncurrent versions. While it stays the same, a version
+    /// The number of writes that have deleted by ID or changed a noncurrent version. While it stays the same, a version
     /// that a lifecycle rule has selected stays selected.
     pub(in crate::objects) edits: u64,
 }
 
-/// A change of one row that a head has committed.
+/// A change of rows that a head has committed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::objects) enum PendingChange {
     Write(ObjectVersion),
     Remove(VersionId),
+    /// The removal of 2 to [`REMOVALS_MAX`] rows, in ascending order. It needs `GatedFix::BatchedRemovals`.
+    RemoveMany(Vec<VersionId>),
 }
 
 /// The stored form of a [`Head`]. The write time of the current version is that of the item.
@@ -83,7 +94,11 @@ impl StoredHead<Manifest, PendingChange> {
         if has_bug(VersionBug::SmallHeadLimit) && value.len() > MANIFEST_BYTES_MAX {
             return Err(FormatError::Malformed { what: MANIFEST });
         }
-        let head: Self = record::decode(MANIFEST, value, HEAD_BYTES_MAX)?;
+        let format = stored_format(value);
+        let head: Self = record::decode_as(format, MANIFEST, value, HEAD_BYTES_MAX)?;
+        if format != format_for(head.pending.as_ref()) || !head.pending.as_ref().is_none_or(PendingChange::is_valid) {
+            return Err(FormatError::Malformed { what: MANIFEST });
+        }
         // A manifest above its own limit might not fit into a head with the next one.
         let fits = |manifest| value.len() <= MANIFEST_BYTES_MAX || record::encode(manifest).len() <= MANIFEST_BYTES_MAX;
         let is_valid = head.manifests().into_iter().flatten().all(|manifest| manifest.is_valid() && fits(manifest));
@@ -104,10 +119,36 @@ impl StoredHead<Manifest, PendingChange> {
     }
 }
 
+/// Returns the format in which to decode a head.
+fn stored_format(value: &[u8]) -> u8 {
+    if value.starts_with(&[BATCH_FORMAT]) { BATCH_FORMAT } else { record::FORMAT }
+}
+
+/// Returns the format of a head with this pending change.
+const fn format_for(pending: Option<&PendingChange>) -> u8 {
+    if matches!(pending, Some(PendingChange::RemoveMany(_))) { BATCH_FORMAT } else { record::FORMAT }
+}
+
 impl PendingChange {
-    pub(super) const fn id(&self) -> VersionId {
+    /// Returns the change that removes these rows, or `None` if there are none.
+    pub(super) fn removal(ids: BTreeSet<VersionId>) -> Option<Self> {
+        if ids.len() > 1 {
+            Some(Self::RemoveMany(ids.into_iter().collect()))
+        } else {
+            ids.first().copied().map(Self::Remove)
+        }
+    }
+
+    fn is_valid(&self) -> bool {
+        let Self::RemoveMany(ids) = self else { return true };
+        (2..=REMOVALS_MAX).contains(&ids.len()) && ids.is_sorted_by(|lower, higher| lower < higher)
+    }
+
+    /// Returns the IDs of the rows that change.
+    pub(super) fn ids(&self) -> &[VersionId] {
         match self {
-            Self::Write(ObjectVersion { id, .. }) | Self::Remove(id) => *id,
+            Self::Write(ObjectVersion { id, .. }) | Self::Remove(id) => slice::from_ref(id),
+            Self::RemoveMany(ids) => ids,
         }
     }
 
@@ -115,7 +156,7 @@ impl PendingChange {
     pub(super) const fn version(&self) -> Option<&ObjectVersion> {
         match self {
             Self::Write(version) => Some(version),
-            Self::Remove(_) => None,
+            Self::Remove(_) | Self::RemoveMany(_) => None,
         }
     }
 }
@@ -152,6 +193,11 @@ impl Head {
     /// Returns the current version and the pending write.
     pub(in crate::objects) fn versions(&self) -> impl Iterator<Item = &ObjectVersion> {
         self.current.iter().chain(self.pending.as_ref().and_then(PendingChange::version))
+    }
+
+    /// Returns the pending change, if it affects the row `id`.
+    pub(super) fn pending_for(&self, id: VersionId) -> Option<&PendingChange> {
+        self.pending.as_ref().filter(|pending| pending.ids().contains(&id))
     }
 
     /// Returns whether a read should look for rows. An absent head has some if it was lost.
@@ -203,7 +249,10 @@ impl Head {
         };
         let current = if self.current.is_some() { StoredCurrent::of(self.manifest()) } else { StoredCurrent::None };
         let head = StoredHead { id, current, pending: self.pending.as_ref(), edits: self.edits };
-        put(record::encode(&head), self.current.as_ref().map(ObjectVersion::write_time))
+        put(
+            record::encode_as(format_for(self.pending.as_ref()), &head),
+            self.current.as_ref().map(ObjectVersion::write_time),
+        )
     }
 }
 
@@ -230,7 +279,8 @@ pub(in crate::objects) struct HeadStart {
 impl HeadStart {
     /// Decodes the start of a head whose value may be cut. Returns `None` if it is invalid or ends within these fields.
     pub(in crate::objects) fn decode(item: &Version) -> Option<Self> {
-        let (id, current): (StoredId, StoredCurrent<ObjectSummary>) = record::decode_start(&item.value)?;
+        let (id, current): (StoredId, StoredCurrent<ObjectSummary>) =
+            record::decode_start(stored_format(&item.value), &item.value)?;
         let id = id.resolve(item);
         match current {
             StoredCurrent::Object(object) => object.is_valid().then_some(Self { id, object: Some(object) }),

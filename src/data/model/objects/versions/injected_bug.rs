@@ -17,12 +17,16 @@ pub enum VersionBug {
     NoSecondHeadRead,
     /// V2: a writer settles a change even if the row has been written since it was read.
     SettleAnyRevision,
+    /// V2: a writer settles only one row of a pending removal of many.
+    SettleOneRemoval,
     /// V3: a marker does not make the former current version the pending write.
     MarkerDropsVersion,
     /// V3: a put that loses a race is acknowledged without being stored.
     SupersedeVersionedPut,
     /// V4: the version that becomes current loses its row.
     PromotionRemovesRow,
+    /// V4: a delete of many versions makes one of them the current version.
+    PromoteRemovedVersion,
     /// V5: a read by ID looks for the row first, and at the head afterward.
     RowBeforeHead,
     /// V5: a reader of all versions ignores the pending change.
@@ -33,6 +37,8 @@ pub enum VersionBug {
     CollectCompletedUpload,
     /// V6: object GC drops the record of a version that still exists without bumping the head.
     CollectWithoutFence,
+    /// V6: a delete of many versions releases the chunks of only one.
+    ReleaseOneRemoval,
     /// The bump of a head gives its current version a new ID.
     BumpChangesId,
     /// A slow put succeeds although another attempt has stored the version under another ID than the announced one.

@@ -2,8 +2,8 @@
 //!
 //! The item that holds an object's manifest is its *head*. It has the current version, which may be a delete marker,
 //! and at most one *pending change*. Older versions are *rows* in a table of their own, and the pending change either
-//! writes or removes one row. The versions of an object are its rows with the pending change applied, and the current
-//! version, which overrides its own row.
+//! writes one row or removes some. The versions of an object are its rows with the pending change applied, and the
+//! current version, which overrides its own row.
 //!
 //! The ID of a version is the revision with which its commit wrote the head. IDs therefore grow without a clock, and a
 //! recognized retry gets the same one. A slow put [reserves](reservation) an earlier revision as its ID. These rules
@@ -12,9 +12,9 @@
 //! | Rule | Statement |
 //! |---|---|
 //! | V1 | Every change of any version is one compare-and-set of the head. |
-//! | V2 | A writer *settles* the pending change, by applying it to its row, before it replaces that change. |
+//! | V2 | A writer *settles* the pending change, by applying it to its rows, before it replaces that change. |
 //! | V3 | A put or a marker makes the former current version the pending write. A delete by ID is a pending removal. |
-//! | V4 | Deleting the current version copies the next older row into the head, and leaves that row. |
+//! | V4 | Deleting the current version copies the newest remaining row into the head, and leaves that row. |
 //! | V5 | A reader reads the head first, and rows afterward. |
 //! | V6 | Only a delete by ID releases chunks. Object GC keeps those that any version references. |
 //!
@@ -29,7 +29,7 @@
 //!   request, a retry may return no ID, or one that no version has.
 //! - If a head is lost, its rows are not listed until the name is written again. Backups report them as missing.
 
-mod delete;
+pub(super) mod delete;
 pub(super) mod enabling;
 pub(super) mod expiry;
 pub(super) mod head;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::Bytes;
-use futures_util::future::{OptionFuture, join};
+use futures_util::future::{OptionFuture, join, try_join_all};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
@@ -166,7 +166,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         if head.current_id() == Some(id) {
             return Ok(head.current.clone());
         }
-        if let Some(pending) = head.pending.as_ref().filter(|pending| pending.id() == id) {
+        if let Some(pending) = head.pending_for(id) {
             return Ok(pending.version().cloned());
         }
         if !head.may_have_rows() {
@@ -216,8 +216,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         })
     }
 
-    /// Applies the pending change of a head with this revision to its row (V2). Returns `false` if the caller must read
-    /// the head again.
+    /// Applies the pending change of a head with this revision to its rows (V2). Returns `false` if the caller must
+    /// read the head again.
     pub(in crate::objects) async fn settle(
         &self,
         path: ObjectPath<'_>,
@@ -241,11 +241,16 @@ impl<I: RegisterStore> ObjectStore<I> {
         pending: &PendingChange,
         revision: Revision,
     ) -> Result<bool, StoreError<I>> {
-        let address = row_address(path, pending.id());
+        let mut ids = pending.ids();
+        if has_bug(VersionBug::SettleOneRemoval) {
+            ids = &ids[..1];
+        }
         let value = pending.version().map(record::encode);
         let is_settled = |row: &GetReply| row.versions.first().map(|stored| &stored.value) == value.as_ref();
-        let row = self.read(address.clone()).await?;
-        if is_settled(&row) {
+        let addresses: Vec<_> = ids.iter().map(|id| row_address(path, *id)).collect();
+        let rows = try_join_all(addresses.iter().map(|address| self.read(address.clone()))).await?;
+        let unsettled: Vec<_> = addresses.into_iter().zip(rows).filter(|(_, row)| !is_settled(row)).collect();
+        if unsettled.is_empty() {
             return Ok(true);
         }
         // A leftover upload record would let a repeated completion give a second version the same chunks. Until now,
@@ -255,21 +260,27 @@ impl<I: RegisterStore> ObjectStore<I> {
         if has_bug(VersionBug::KeepUploadOfRow) {
             end_upload = None;
         }
-        // The row may differ because a later change was settled. If the head is unchanged, it does not.
+        // A row may differ because a later change was settled. If the head is unchanged, it does not.
         let (head, ended) = join(self.read(manifest_address(path)), OptionFuture::from(end_upload)).await;
         ended.transpose()?;
         let change = value.clone().map_or(Change::Delete, Change::put);
+        let mut is_unchanged = head?.revision() == Some(revision);
         if has_bug(VersionBug::NoSecondHeadRead) {
-            return Ok(self.write_if(address, if_unchanged(&row)?, change).await?.is_ok());
+            is_unchanged = true;
         }
-        if head?.revision() != Some(revision) {
+        if !is_unchanged {
             return Ok(false);
         }
-        if has_bug(VersionBug::SettleAnyRevision) {
-            return Ok(self.write_if(address, Condition::None, change).await?.is_ok());
+        let mut writes = Vec::new();
+        for (address, row) in unsettled {
+            let mut condition = if_unchanged(&row)?;
+            if has_bug(VersionBug::SettleAnyRevision) {
+                condition = Condition::None;
+            }
+            writes.push(self.write_if(address, condition, change.clone()));
         }
-        let written = self.write_if(address, if_unchanged(&row)?, change).await?;
-        Ok(written.err().is_none_or(|current| is_settled(&current)))
+        let written = try_join_all(writes).await?;
+        Ok(written.into_iter().filter_map(Result::err).all(|current| is_settled(&current)))
     }
 
     /// Returns a reader of all versions of an object, given the item of its head. It reads no head, so with the head
@@ -317,6 +328,12 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
     ) -> Self {
         let read_ahead_until = names.map(|name| end_of_rows(&stem(name))).max().unwrap_or_default();
         Self { read_ahead_until, ..Self::of_one_object(store, bucket) }
+    }
+
+    /// Makes the first page large enough to pass `rows` rows.
+    pub(super) fn passing(self, rows: usize) -> Self {
+        let page_rows = u16::try_from(rows + 1).unwrap_or(u16::MAX).clamp(PAGE_ROWS_MIN, PAGE_ROWS_MAX);
+        Self { page_rows, ..self }
     }
 
     /// Returns the first row whose sort key is at least `from` and below `until`.
@@ -423,17 +440,18 @@ impl<'a, I: RegisterStore> VersionReader<'a, I> {
                 self.below = Some(current.id);
                 return Ok(Some(current.clone()));
             }
-            let pending = self.head.pending.as_ref().filter(|pending| is_remaining(pending.id()));
+            let written = self.head.pending.as_ref().and_then(PendingChange::version);
+            let written = written.filter(|written| is_remaining(written.id));
             let row = if self.head.may_have_rows() { self.rows.newest(&self.stem, self.below).await? } else { None };
-            if let Some(pending) = pending.filter(|pending| row.as_ref().is_none_or(|(id, _)| *id <= pending.id())) {
-                self.below = Some(pending.id());
-                match pending {
-                    PendingChange::Write(version) => return Ok(Some(version.clone())),
-                    PendingChange::Remove(_) => continue,
-                }
+            if let Some(written) = written.filter(|written| row.as_ref().is_none_or(|(id, _)| *id <= written.id)) {
+                self.below = Some(written.id);
+                return Ok(Some(written.clone()));
             }
             let Some((id, row)) = row else { return Ok(None) };
             self.below = Some(id);
+            if self.head.pending_for(id).is_some() {
+                continue;
+            }
             let row = row.ok_or(ObjectError::UndecodableVersion(id, FormatError::Malformed { what: ROW }))?;
             let address = with_sort_key(&self.rows.first, row_key(&self.stem, id))?;
             return self.rows.store.decode_reporting(&address, id, &row).map(Some);
