@@ -21,7 +21,7 @@ use crate::snapshots::Pins;
 
 /// The longest wait. A transfer repeats its request for a page after three seconds.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(1);
-/// The maximum number of waiting reads. More would use up the slots that the fair queue gives their client.
+/// The maximum number of waiting reads. Each keeps its slot in the fair queue.
 pub(crate) const WAITING_MAX: usize = 128;
 
 #[derive(Debug)]
@@ -94,7 +94,12 @@ impl BackgroundQueue {
         // The wait must count neither as the latency of the node nor as that of the replicas.
         if queued_at < now.instant && now.instant < deadline {
             frame.header.budget_ms = remaining_ms(now, deadline);
+            // A timeline is identified by the arrival time, so it must start again too.
+            let has_timeline = env.timelines.get(source).is_some();
             source.arrived = now.instant;
+            if has_timeline {
+                env.timelines.open(source);
+            }
         }
         Some((source, frame))
     }
