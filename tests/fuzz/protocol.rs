@@ -84,7 +84,7 @@ fn decode_messages(input: &Bytes) {
         InspectRequest RangeRequest RangeDigestRequest RangeDigestReply PeekRequest PrepareRequest Vote WaitRequest
         ReadRequest ReadReply PreReadRequest MergeRequest MergeReplies HintRequest CompareRequest CompareReply
         DiffRequest DiffReply KeysReply BulkRepair PageRequest PageReply ReplicaConfigRequest ReplicaConfigReply
-        WitnessRequest WitnessReply
+        WitnessRequest WitnessReply OfferRequest
     }
 }
 

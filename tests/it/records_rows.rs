@@ -397,3 +397,27 @@ fn i48_put_that_keeps_the_expiry_keeps_a_touch_that_followed_its_read() {
         assert!(after.body == b"new" && after.header("quorate-expires").is_some(), "over HTTP: {is_http}");
     }
 }
+
+/// A stall can leave an offer undecided, and anti-entropy reads too, so the writes are repeated until none has read.
+#[test]
+fn i54_overwrites_deletes_and_record_updates_over_http_read_no_replica() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let reads = || cluster.total(r#"quorate_replica_requests_total{operation="read"}"#);
+    let record = "/v1/record/default/ann";
+    let writes = [
+        ("PUT", "/v1/kv/default/bob", "value"),
+        ("DELETE", "/v1/kv/default/bob", ""),
+        ("PUT", record, r#"{"bread": 1, "milk": 1}"#),
+        ("PATCH", record, r#"{"set": {"bread": 2}}"#),
+    ];
+    wait_for("all writes take one round", || {
+        let before = reads();
+        for (method, target, body) in writes {
+            cluster.http(0).request(method, target, &[], body.as_bytes()).check_status(200)?;
+        }
+        let count = reads() - before;
+        if count < 1.0 { Ok(()) } else { Err(format!("the owners have answered {count} reads")) }
+    });
+    let expected = serde_json::json!({"attributes": {"bread": 2, "milk": 1}});
+    assert_eq!(cluster.http(1).get(record).expect(200).json(), expected);
+}

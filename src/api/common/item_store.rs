@@ -332,7 +332,9 @@ impl RegisterStore for NodeItemStore {
     }
 
     async fn guess(&self, address: &Address) -> Option<GetReply> {
-        let reply = self.recorded(self.shards.guess(&self.client, address)).await?;
+        let reply = self
+            .recorded(self.shards.guess(&self.client, address, self.next_timeout(address.table().as_bytes())))
+            .await?;
         self.charge_item(reply).ok()
     }
 
@@ -401,6 +403,10 @@ impl TimedItemStore for NodeItemStore {
         let timeout = self.next_timeout(request.address.table().as_bytes());
         self.add_overhead(&request.address, Some(&request.value));
         self.recorded(self.shards.put(&self.client, request, attempt, timeout)).await
+    }
+
+    async fn guess_ordinary(&self, address: &Address) -> Option<GetReply> {
+        self.guess(address).await
     }
 
     fn failure_code(failure: &Failure) -> Option<FailureCode> {

@@ -224,14 +224,20 @@ impl ShardClient {
         decode(self.call_once(&message).await?, Kind::Pong, |_| Ok(()))
     }
 
-    /// Returns this node's copy of a linearizable item, if it has one in its cache.
-    pub(crate) async fn guess(&self, client: &ClientIdentity, address: &Address) -> Option<GetReply> {
+    /// Returns this node's copy of an item, if it has one in its cache.
+    pub(crate) async fn guess(
+        &self,
+        client: &ClientIdentity,
+        address: &Address,
+        timeout: Duration,
+    ) -> Option<GetReply> {
         let view = self.backend.view()?;
         if !view.layout.is_owner(ScanOrder::of(&view.layout).partition(address), view.me) {
             return None;
         }
         let request = GetRequest { address: address.clone(), consistency: Consistency::strict(0) };
-        let message = ShardRequest::new(client, Kind::Guess, RequestBody::Get(request), SHORT_ATTEMPT_TIMEOUT);
+        let message =
+            ShardRequest::new(client, Kind::Guess, RequestBody::Get(request), timeout.min(SHORT_ATTEMPT_TIMEOUT));
         // The shard answers with a `Pong` if it has no copy. After any error, the caller reads the item too.
         let reply = self.call_once(&message).await.ok().filter(|reply| reply.kind() == Some(Kind::GetReply))?;
         verified_item(address, reply).ok()

@@ -62,11 +62,13 @@ pub(crate) enum TurnInput {
 
 impl TurnInput {
     pub(crate) fn of_request(frame: &Request) -> Self {
-        use Kind::{Accept, Get, Guess, Merge, Peek, Ping, PreRead, Prepare, Put, Range, RangeDigest, Read, Update};
+        use Kind::{
+            Accept, Get, Guess, Merge, Offer, Peek, Ping, PreRead, Prepare, Put, Range, RangeDigest, Read, Update,
+        };
         match frame.kind() {
             Some(
-                Get | Guess | Put | Update | Range | Read | PreRead | Merge | Peek | Prepare | Accept | RangeDigest
-                | Ping,
+                Get | Guess | Put | Update | Range | Read | PreRead | Merge | Offer | Peek | Prepare | Accept
+                | RangeDigest | Ping,
             ) => Self::Foreground,
             _ => Self::Other,
         }
@@ -283,7 +285,7 @@ impl Dispatcher {
         let header = frame.header;
         match frame.body {
             RequestBody::Get(get) if header.kind == Kind::Guess.as_u8() => {
-                accept_guess(cx, source, &Frame { header, body: get })
+                accept_guess(cx, &self.requests, source, &Frame { header, body: get })
             }
             RequestBody::Get(get) if !get.address.table().is_linearizable() => {
                 self.requests.handle_get(cx, source, Frame { header, body: get })
@@ -320,6 +322,7 @@ impl Dispatcher {
             Some(Kind::Read) => self.replica_reads.accept_read(cx, source, &frame),
             Some(Kind::PreRead) => self.replica_reads.accept_pre_read(cx, source, &frame),
             Some(Kind::Merge) => self.replica_writes.accept_merge(cx, source, &frame),
+            Some(Kind::Offer) => self.replica_writes.accept_offer(cx, source, &frame),
             Some(Kind::Hint) => self.replica_writes.accept_hint(cx, source, frame),
             Some(Kind::Witness) => self.witness.accept(cx, source, frame),
             Some(Kind::Probe) => {

@@ -870,6 +870,12 @@ impl Shard {
         self.env.injected_bug = Some(bug);
     }
 
+    /// Makes every put that needs a pre-read run it, so that a test can reach that path on a healthy cluster.
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub fn disable_offers(&mut self) {
+        self.env.offers_paused_until = Instant::from_nanos(u64::MAX);
+    }
+
     /// Empties the cache of tombstone runs, and makes it take runs of any length.
     #[cfg(any(test, feature = "fault-injection"))]
     pub fn cache_short_runs(&mut self) {

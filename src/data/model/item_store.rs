@@ -123,6 +123,14 @@ pub trait TimedItemStore: ItemStore {
         attempt: Attempt,
     ) -> impl Future<Output = Result<PutReply, Self::Error>> + Send;
 
+    /// Returns the local copy of an ordinary item, which no quorum has confirmed. By default, there is none.
+    ///
+    /// A put with its context succeeds only if a second owner confirms it. That put fails with
+    /// [`FailureCode::NotApplied`] only if none of its attempts can take effect.
+    fn guess_ordinary(&self, _address: &Address) -> impl Future<Output = Option<GetReply>> + Send {
+        std::future::ready(None)
+    }
+
     /// Returns the code with which a node rejected the request.
     fn failure_code(error: &Self::Error) -> Option<FailureCode>;
 

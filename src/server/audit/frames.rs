@@ -148,6 +148,7 @@ fn actions(auditor: &Auditor, role: &Role, frame: &Frame, verdict: Verdict) -> O
         | Kind::CompareReply
         | Kind::Diff
         | Kind::DiffReply
+        | Kind::Offer
         | Kind::PreRead
         | Kind::PreReadReply
         | Kind::ReplicaConfig

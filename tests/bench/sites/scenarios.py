@@ -148,7 +148,7 @@ def latency(program):
             return lambda n: cluster.s3(method, f"/bench-{n % 12}/{name}-{n}", body)
 
         require_success(run_all(put("t"), 96, threads=6))
-        measure("put without a context", put("t"), 90, 2)
+        measure("put without a context", put("t"), 90, 1)
         reads = measure("get", get("t"), 90, 1)
         measure(
             "put with a context",

@@ -43,7 +43,17 @@ impl DotIssuer {
 
     /// Issues the unique ID for a new version of the item `stored`, which must be this node's own copy.
     pub fn next_dot(&mut self, stored: Option<&Siblings>) -> Dot {
-        let mut newest = stored.into_iter().flat_map(Siblings::dots).filter_map(|dot| self.first_counter(dot)).max();
+        let newest = stored.into_iter().flat_map(Siblings::dots).filter_map(|dot| self.first_counter(dot)).max();
+        self.issue(stored, newest)
+    }
+
+    /// Like [`Self::next_dot`], for a copy that may lack a dot of its newest actor.
+    pub fn next_dot_of_new_actor(&mut self, stored: Option<&Siblings>) -> Dot {
+        self.issue(stored, None)
+    }
+
+    /// Issues a dot of the actor whose first counter is `newest`, or else of a new actor.
+    fn issue(&mut self, stored: Option<&Siblings>, mut newest: Option<u64>) -> Dot {
         loop {
             self.issued += 1;
             let dot = Dot::new(ActorId::new(self.base.wrapping_add(newest.take().unwrap_or(self.issued))), self.issued);

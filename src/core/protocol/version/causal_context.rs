@@ -19,6 +19,9 @@ pub struct CausalContext {
     /// a put with this causal context reads a quorum first. The put needs the receipt to replace all attempts of the
     /// retried write.
     pub has_open_receipt: bool,
+    /// Whether this is the context of a guess, which no quorum has confirmed. A put with it is applied only as an
+    /// offer. Such a context stays within the nodes, and needs format level 5.
+    pub is_guess: bool,
     /// The times that order the client's write among touches and deletes.
     pub times: ContextTimes,
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   format u8 = 2 | key id u8 | address hash u128 | hlc u64 | own dot u128 (0 for none)
-//!   | open receipt: 1 bit | count: 15 bits | (actor u64 | counter u64 | stamp u64) per entry | mac u128
+//!   | open receipt: 1 bit | guess: 1 bit | count: 14 bits | (actor u64 | counter u64 | stamp u64) per entry | mac u128
 //! ```
 //!
 //! The own dot is used in the reply to a *write*. The client has then seen its old context and its new version, but not
@@ -36,6 +36,8 @@ const FIXED_BYTES: usize = 1 + 1 + 16 + 8 + 16 + 2 + 16;
 /// The flag bit that encodes [`CausalContext::has_open_receipt`] in a causal context token. It is stored in the same
 /// field as the length of the version vector.
 const OPEN_RECEIPT: u16 = 1 << 15;
+/// The flag bit in that field that encodes [`CausalContext::is_guess`].
+const GUESS: u16 = 1 << 14;
 /// The byte range in a causal context token that holds the version ID of the client's own last write.
 const OWN_DOT: std::ops::Range<usize> = 26..42;
 /// The dots of the entries that hold the fields of [`ContextTimes`]. Real actors are random, so none is this high.
@@ -151,7 +153,7 @@ impl CausalContext {
                 let hlc = item.hlc();
                 let latest = item.version(dot).map_or(Hlc::ZERO, Version::latest_write).max(self.latest_write());
                 let times = ContextTimes { latest_write: (latest != hlc).then_some(latest), ..ContextTimes::default() };
-                let context = Self { own: Some(dot), hlc, times, ..self.clone() };
+                let context = Self { own: Some(dot), hlc, times, is_guess: false, ..self.clone() };
                 Self { has_open_receipt: item.receipts().has_open(&context), ..context }
             }
         }
@@ -207,7 +209,8 @@ impl CausalContext {
         let own = (own.counter() > 0).then_some(own);
         let count = body.get_u16();
         let has_open_receipt = count & OPEN_RECEIPT != 0;
-        let count = usize::from(count & !OPEN_RECEIPT);
+        let is_guess = count & GUESS != 0;
+        let count = usize::from(count & !(OPEN_RECEIPT | GUESS));
         if token.len() > TOKEN_BYTES_MAX || body.remaining() != count * ENTRY_BYTES {
             return None;
         }
@@ -221,7 +224,7 @@ impl CausalContext {
         let vector = VersionVector::from_sorted(entries).filter(|vector| vector.len() <= VECTOR_ENTRIES_MAX)?;
         let [lifetime_start, latest_write, deleted_until] = times;
         let times = ContextTimes { lifetime_start, latest_write, deleted_until };
-        Some(Self { vector, own, hlc, has_open_receipt, times })
+        Some(Self { vector, own, hlc, has_open_receipt, is_guess, times })
     }
 
     /// Returns whether a token encodes the empty context. This does not verify the MAC, so use it only for display.
@@ -267,9 +270,9 @@ impl TokenSigner {
     /// Encodes `context` as a token for the item with sort key `sort`.
     #[must_use]
     pub fn token(&self, context: &CausalContext, sort: &[u8]) -> Bytes {
-        let CausalContext { vector, own, hlc, has_open_receipt, times } = context;
+        let CausalContext { vector, own, hlc, has_open_receipt, is_guess, times } = context;
         let mut token = Vec::with_capacity(FIXED_BYTES + (vector.len() + time_entries(*times).count()) * ENTRY_BYTES);
-        let flags = if *has_open_receipt { OPEN_RECEIPT } else { 0 };
+        let flags = (u16::from(*has_open_receipt) * OPEN_RECEIPT) | (u16::from(*is_guess) * GUESS);
         self.encode(
             &mut token,
             (*hlc, *own, flags),

@@ -378,7 +378,14 @@ mod token {
         vector.add(dot(3, 2), Hlc::from_bits(2));
         let [lifetime_start, latest_write, deleted_until] = [3, 4, 5].map(|bits| Some(Hlc::from_bits(bits)));
         let times = ContextTimes { lifetime_start, latest_write, deleted_until };
-        CausalContext { vector, own: Some(dot(5, 6)), hlc: Hlc::from_bits(77), has_open_receipt: true, times }
+        CausalContext {
+            vector,
+            own: Some(dot(5, 6)),
+            hlc: Hlc::from_bits(77),
+            has_open_receipt: true,
+            is_guess: false,
+            times,
+        }
     }
 
     /// The watches of such a client would otherwise wait for the timeout of each write.

@@ -267,7 +267,9 @@ impl Frame {
     pub fn written_address(&self) -> Option<Address> {
         let mut reader = Reader::new(self.body.clone());
         match self.kind()? {
-            Kind::Put | Kind::Update | Kind::Merge | Kind::Prepare | Kind::Accept => reader.address().ok(),
+            Kind::Put | Kind::Update | Kind::Merge | Kind::Offer | Kind::Prepare | Kind::Accept => {
+                reader.address().ok()
+            }
             Kind::Hint => {
                 reader.u128("target").ok()?;
                 reader.address().ok()

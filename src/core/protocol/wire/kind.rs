@@ -287,8 +287,8 @@ kinds! {
     Hold = 129 => NODES,
     /// A [`super::HoldReply`].
     HoldReply = 130 => REPLY,
-    /// Requests a node's cached copy of a linearizable item: a [`super::GetRequest`]. The reply is a
-    /// [`Kind::GetReply`] that no quorum has confirmed, or a [`Kind::Pong`] if there is no such copy.
+    /// Requests a node's cached copy of an item: a [`super::GetRequest`]. The reply is a [`Kind::GetReply`] that no
+    /// quorum has confirmed, or a [`Kind::Pong`] if there is no such copy.
     Guess = 131 => NODES,
     /// Requests the partitions that have no item of a table: a [`super::ScanRequest`].
     EmptyPartitions = 132 => Table(TableOperation::Scan),
@@ -300,6 +300,9 @@ kinds! {
     WitnessReply = 135 => REPLY,
     /// Checks whether an owner can acknowledge writes. The reply is a [`Kind::Pong`], which waits as a write would.
     Probe = 136 => NODES,
+    /// Sends a replica an item to store unless its copy has more than the sender's: a [`super::OfferRequest`]. The
+    /// reply is a [`Kind::MergeReply`], or a [`Kind::PreReadReply`] if the replica refuses.
+    Offer = 137 => NODES,
 }
 
 impl Kind {

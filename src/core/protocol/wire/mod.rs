@@ -67,7 +67,7 @@ pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
 pub use inspection::{InspectReply, InspectRequest, InspectResult};
 pub use kind::{AccessRule, Kind, SenderRole};
 pub use message::{Reply, Request, RequestBody};
-pub use pre_read::{PreReadReply, PreReadRequest, USES_MAX};
+pub use pre_read::{OfferBasis, OfferRequest, PreReadReply, PreReadRequest, USES_MAX};
 pub use range::{
     Cursor, CursorError, EncodedItems, EncodedPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply,
     RangeDigestRequest, RangeReply, RangeRequest,
@@ -129,6 +129,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         ReadReply::decode(body.clone()).is_ok(),
         PreReadRequest::decode(body.clone()).is_ok(),
         PreReadReply::decode(body.clone()).is_ok_and(|reply| ReadReply::decode(reply.read).is_ok()),
+        OfferRequest::decode(body.clone()).is_ok(),
         ItemHeader::decode(body).is_ok(),
         MergeRequest::decode(body.clone()).is_ok_and(|merge| Siblings::decode(&merge.record).is_ok()),
         MergeReplies::decode(body.clone()).is_ok(),

@@ -118,6 +118,9 @@ proptest! {
             let pre_read = PreReadRequest { write_id: put.write_id, read };
             prop_assert_eq!(PreReadRequest::decode(pre_read.to_body()).unwrap(), pre_read);
         }
+        let basis = OfferBasis { write_id: put.write_id, dot: Dot::new(ActorId::new(7), 5), header: record.clone() };
+        let offer = OfferRequest { address: get_address.clone(), basis, record: record.clone() };
+        prop_assert_eq!(OfferRequest::decode(offer.to_body()).unwrap(), offer);
         for result in [
             ReadResult::Found(record.clone()),
             ReadResult::Absent,
@@ -391,7 +394,7 @@ fn frame_kinds_are_restricted_by_sender_role() {
         assert_eq!(Kind::from_u8(kind.as_u8()), Some(*kind));
         let people_only = matches!(kind, Kind::ChangeTable);
         assert!(!(people_only && kind.is_allowed_from(SenderRole::Node)));
-        let replica_only = matches!(kind, Kind::Read | Kind::PreRead | Kind::Merge);
+        let replica_only = matches!(kind, Kind::Read | Kind::PreRead | Kind::Merge | Kind::Offer);
         assert!(!(replica_only && kind.is_allowed_from(SenderRole::Client)));
         assert!(!(replica_only && kind.is_allowed_from(SenderRole::Admin)));
         assert!(

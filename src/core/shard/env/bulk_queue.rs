@@ -364,5 +364,5 @@ impl ShardEnv {
 
 /// Returns whether a request carries a copy of an item to one of its owners.
 fn is_copy(header: &Header) -> bool {
-    matches!(Kind::from_u8(header.kind), Some(Kind::Merge | Kind::Accept))
+    matches!(Kind::from_u8(header.kind), Some(Kind::Merge | Kind::Offer | Kind::Accept))
 }

@@ -40,6 +40,12 @@ counters! {
     overwrites_without_read_quorum: u64 => "quorate_overwrites_without_read_quorum_total",
     /// Number of writes without a causal context that replaced a concurrent one. A high rate indicates a hot key.
     concurrent_overwrites: u64 => "quorate_concurrent_overwrites_total",
+    /// Number of offers that a peer accepted.
+    offers_accepted: u64,
+    /// Number of offers that both peers refused.
+    offers_refused: u64,
+    /// Number of offers that ended undecided.
+    offers_undecided: u64,
     /// Number of rounds for linearizable items that another coordinator outbid.
     cas_refusals: u64 => "quorate_cas_refusals_total",
     /// Number of values replaced by a tombstone because their TTL expired.

@@ -56,7 +56,7 @@ pub(crate) const fn kind_label(kind: Kind) -> &'static str {
         Kind::Put | Kind::Update => "put",
         Kind::Scan | Kind::Range => "scan",
         Kind::Read | Kind::PreRead | Kind::RangeDigest | Kind::Peek => "read",
-        Kind::Merge | Kind::Prepare | Kind::Accept => "merge",
+        Kind::Merge | Kind::Offer | Kind::Prepare | Kind::Accept => "merge",
         Kind::Hint => "hint",
         Kind::Compare | Kind::Diff => "exchange",
         _ => "other",

@@ -28,6 +28,14 @@ pub enum InjectedBug {
     /// Violates I3 (retries are idempotent): a coordinator relies on the quorum read that preceded a write although the
     /// item was overwritten in the meantime.
     UseStalePreRead,
+    /// Violates I54 (offers are checked): a peer accepts an offer although its copy has more than the basis.
+    NoBasisCheck,
+    /// Violates I54 (offers are checked): a coordinator stores an offered overwrite before a peer has accepted it.
+    StoreAtOnce,
+    /// Violates I54 (offers are checked): a coordinator stores an update of a guess that no peer has confirmed.
+    UpdateFromLocalCopy,
+    /// Violates I54 (offers are checked): a coordinator continues the actor of an undecided offer.
+    KeepActorAfterOffer,
     /// A write with a context is marked as replaceable, so a concurrent write without a context can discard it.
     ReplaceableWithContext,
     /// Violates I3 (retries are idempotent): a write is marked as replaceable although it did not read a quorum of

@@ -148,6 +148,8 @@ pub(crate) struct ShardEnv {
     pub(crate) throttle: Throttle,
     pub(crate) bulk_repairs: BulkRepairs,
     pub(crate) contention: Contention,
+    /// The time before which the shard makes no offers.
+    pub(crate) offers_paused_until: Instant,
     /// The latest item whose copies were too large to merge, until `Shard::take_oversized_item` returns it.
     pub(crate) oversized_item: Option<Address>,
     #[cfg(any(test, feature = "fault-injection"))]
@@ -196,6 +198,7 @@ impl ShardEnv {
             throttle: Throttle::default(),
             bulk_repairs: BulkRepairs::default(),
             contention: Contention::default(),
+            offers_paused_until: Instant::default(),
             oversized_item: None,
             #[cfg(any(test, feature = "fault-injection"))]
             injected_bug: None,
@@ -574,6 +577,11 @@ impl ShardEnv {
 
     pub(crate) fn reply_failure(&mut self, source: Source, correlation: u64, failure: &Failure) {
         self.counters.record_failure(failure.code);
+        self.reply_uncounted_failure(source, correlation, failure);
+    }
+
+    /// Replies with a failure that no metric counts, because no user sees it.
+    pub(crate) fn reply_uncounted_failure(&mut self, source: Source, correlation: u64, failure: &Failure) {
         let header = self.response_header(Kind::Error, correlation);
         let bytes = Frame::new(header, encode_control(failure)).to_bytes();
         self.reply(source, bytes);

@@ -87,6 +87,9 @@ pub(crate) const PAGE_ITEMS: usize = 1_024;
 /// Approximate size of the records in one transfer page, in bytes. A shard merges that much in a few milliseconds.
 pub(crate) const PAGE_RECORD_BYTES: usize = 256 * 1024;
 
+/// Maximum number of offered dots that a shard remembers. That of an undecided offer stays until its item is written.
+pub(crate) const OFFERED_DOTS_MAX: usize = 8_192;
+
 /// The argument that gives replication code the current time, the shard's shared state and the storage while it handles
 /// one input.
 pub(crate) struct ShardContext<'a> {
@@ -127,10 +130,14 @@ impl ShardContext<'_> {
         // A dot of this node is coming back, as a version or in the vector, so its record was lost. This copy may lack
         // the actor's later dots: I1 (dots are unique).
         let is_unknown = |dot| before.is_none_or(|before| !before.item.knows(dot));
+        let offered = self.local.offered_dots.get(key).copied();
         if let Some(issuer) = self.local.issuers.get(&(partition, None))
-            && stored.item.dots().any(|dot| issuer.issued_earlier(dot) && is_unknown(dot))
+            && stored.item.dots().any(|dot| issuer.issued_earlier(dot) && is_unknown(dot) && Some(dot) != offered)
         {
             self.rotate_actors_after_loss(partition);
+        }
+        if offered.is_some_and(|dot| stored.item.knows(dot)) {
+            self.remove_offered_dot(key);
         }
         self.env.counters.sibling_warnings += u64::from(stored.item.versions().len() == VERSIONS_WARN);
         self.env.counters.version_vector_warnings += u64::from(stored.item.vector().len() == VECTOR_ENTRIES_WARN);
@@ -324,14 +331,49 @@ impl ShardContext<'_> {
     }
 
     /// Issues the dot (actor ID and counter) that identifies a new version of the item or hint at `key`. `stored` is
-    /// the existing local copy, if any.
-    pub(crate) fn mint(&mut self, partition: PartitionId, key: &ItemKey, stored: Option<&StoredItem>) -> Dot {
+    /// the existing local copy, if any, and `item` is that copy with everything that the write has read.
+    pub(crate) fn mint(
+        &mut self,
+        ItemRef { partition, key }: ItemRef<'_>,
+        stored: Option<&StoredItem>,
+        item: &Siblings,
+    ) -> Dot {
         // As after the removal of a hint, a later one may have only some of its dots: I1 (dots are unique).
         if key.is_hint() && self.storage.take_hint_loss() {
             self.local.issuers.retain(|(_, epoch), _| epoch.is_none());
         }
+        // A later dot of the same actor would cover the offer without having seen it: I54 (offers are checked).
+        let mut lacks_offer = self.local.offered_dots.get(key).is_some_and(|dot| !item.knows(*dot));
+        if lacks_offer {
+            self.remove_offered_dot(key);
+        }
+        if self.env.has_bug(InjectedBug::KeepActorAfterOffer) {
+            lacks_offer = false;
+        }
         let issuer = self.local.issuers.entry((partition, key.hint_id().map(|hint| hint.epoch)));
-        issuer.or_insert_with(|| DotIssuer::new(self.env.rng.next_u64())).next_dot(stored.map(|stored| &stored.item))
+        let issuer = issuer.or_insert_with(|| DotIssuer::new(self.env.rng.next_u64()));
+        let stored = stored.map(|stored| &stored.item);
+        if lacks_offer { issuer.next_dot_of_new_actor(stored) } else { issuer.next_dot(stored) }
+    }
+
+    /// Records that `dot` is about to leave this node in an offer, without being in the local copy.
+    pub(crate) fn add_offered_dot(&mut self, key: &ItemKey, dot: Dot) {
+        if self.local.offered_dots.len() >= OFFERED_DOTS_MAX {
+            // No new actor has offered any of these dots.
+            self.local.issuers.clear();
+            self.local.offered_dots.clear();
+        }
+        self.local.offered_dots.insert(key.clone(), dot);
+    }
+
+    /// Forgets the dot of an item's offer, because no peer can have it or no later dot can cover it by mistake.
+    pub(crate) fn remove_offered_dot(&mut self, key: &ItemKey) {
+        self.local.offered_dots.remove(key);
+    }
+
+    /// Returns whether a peer may have an offered dot of an item that the local copy lacks.
+    pub(crate) fn has_offered_dot(&self, key: &ItemKey) -> bool {
+        self.local.offered_dots.contains_key(key)
     }
 
     /// Returns whether the local copy of an item and its entry in the feed log are committed and, with `sync`

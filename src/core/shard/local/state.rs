@@ -11,6 +11,7 @@ use quorate_protocol::replica::{
 };
 use quorate_protocol::ring::RemovedBy;
 use quorate_protocol::types::{ActorId, Instant, PartitionId};
+use quorate_protocol::version::Dot;
 use quorate_protocol::view::PeerIndex;
 use rand_core::Rng;
 
@@ -45,6 +46,8 @@ pub(crate) struct LocalState {
     /// one per purge epoch for its hints. An item's hints from different epochs are stored separately, so they must not
     /// share an actor ID.
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
+    /// The dot of each item's latest offer, for as long as a peer may have it and the local copy does not.
+    pub(super) offered_dots: BTreeMap<ItemKey, Dot>,
     /// The proposer ID in this node's ballots for each partition. It is replaced along with the actors.
     pub(super) proposers: BTreeMap<PartitionId, ActorId>,
     /// The proposer ID that each other owner last reported. It only decides which owners a read asks first.
@@ -128,6 +131,7 @@ impl LocalState {
         let mut local = Self {
             logs,
             issuers: BTreeMap::new(),
+            offered_dots: BTreeMap::new(),
             proposers: BTreeMap::new(),
             peer_proposers: BTreeMap::new(),
             items: PendingItems::default(),

@@ -1,7 +1,7 @@
 //! Guesses: the local copies on which a front end bases a compare-and-set without reading the item first.
 //!
 //! A guess may be outdated, or a proposal that is never chosen. It is true only if the write that names its revision
-//! and its checksum is applied.
+//! and its checksum is applied. `crate::requests` has the guesses of ordinary items.
 
 use bytes::Bytes;
 use quorate_protocol::register::RegisterState;
@@ -10,9 +10,9 @@ use quorate_protocol::types::{Address, QuorumSize};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Failure, Frame, GetReply, GetRequest, Kind, Reply};
 
-use super::request::validate_linearizable;
 use crate::env::{Destination, Source, Ticket};
 use crate::local::{ItemRef, LocalRead, ShardContext};
+use crate::requests::RequestCoordinator;
 
 /// The largest value that is guessed. For a larger one, a wrong guess costs more than the read that it would save.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -20,14 +20,20 @@ const VALUE_BYTES_MAX: usize = 64 * 1024;
 /// Answers a `Guess` frame at once.
 pub(crate) fn accept_guess(
     cx: &mut ShardContext<'_>,
+    requests: &RequestCoordinator,
     source: Source,
     frame: &Frame<GetRequest>,
 ) -> Result<(), Failure> {
     let address = &frame.body.address;
-    validate_linearizable(address)?;
     let guess = match cx.env_mut().route(source, address, frame)? {
         Destination::Local(partition, hash) => {
-            cached_state(cx, ItemRef::new(partition, &ItemKey::new(address, hash)), address)
+            let key = ItemKey::new(address, hash);
+            let at = ItemRef::new(partition, &key);
+            if address.table().is_linearizable() {
+                cached_state(cx, at, address)
+            } else {
+                requests.guess(cx, at, address)
+            }
         }
         Destination::Remote(_) => None,
         Destination::Handled => return Ok(()),

@@ -1,25 +1,32 @@
 //! Writes from peers: each item is verified and then merged into the local copy or into a hint.
+//!
+//! An offer is a merge with a condition, which is rule P2 of `requests::offer`.
 
 use quorate_protocol::replica::{HintId, ItemKey, decode_verified};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::limits::{MERGED_RECORD_BYTES_MAX, MERGED_VERSIONS_MAX, VECTOR_ENTRIES_MAX};
 use quorate_protocol::types::{Address, PartitionId, TableClass};
-use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest};
-
-use crate::env::{Destination, InjectedBug, Source, Ticket, TicketTable, deadline_of, decode_failure};
-use crate::local::{
-    IncomingValues, ItemRef, LocalCopy, LocalRead, ReadNeed, ShardContext, StoreCause, StoredItem, latch_full_failure,
-    replaces_values,
+use quorate_protocol::version::{ItemHeader, Siblings};
+use quorate_protocol::wire::{
+    Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest, OfferBasis, OfferRequest,
 };
 
-/// A peer's merge or hint request that is waiting for the local copy to be read from disk.
+use super::ReplicaReader;
+use crate::env::{Destination, InjectedBug, Source, Ticket, TicketTable, deadline_of, decode_failure};
+use crate::local::{
+    IncomingValues, ItemRef, LocalCopy, LocalRead, ReadDetail, ReadNeed, ShardContext, StoreCause, StoredItem,
+    latch_full_failure, replaces_values,
+};
+
+/// A peer's merge, offer or hint, which needs the local copy.
 #[derive(Debug)]
 struct IncomingMerge {
     source: Source,
     header: Header,
     address: Address,
     incoming: StoredItem,
+    /// The basis of `incoming`, if that is offered.
+    basis: Option<OfferBasis>,
 }
 
 /// The state machine that merges items from peers into local copies and hints.
@@ -35,8 +42,31 @@ impl ReplicaWriter {
         source: Source,
         frame: &Frame,
     ) -> Result<(), Failure> {
-        let MergeRequest { address, record } =
-            MergeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let request = MergeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        self.accept_copy(cx, source, frame, request, None)
+    }
+
+    pub(crate) fn accept_offer(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: &Frame,
+    ) -> Result<(), Failure> {
+        let OfferRequest { address, basis, record } =
+            OfferRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        address.table().require_ordinary("offers")?;
+        self.accept_copy(cx, source, frame, MergeRequest { address, record }, Some(basis))
+    }
+
+    /// Merges an item into this owner's copy, or offers it if it has a `basis`.
+    fn accept_copy(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: &Frame,
+        MergeRequest { address, record }: MergeRequest,
+        basis: Option<OfferBasis>,
+    ) -> Result<(), Failure> {
         let header = frame.header;
         let (partition, hash) = match cx.env_mut().route_peer_request(source, &address, frame)? {
             Destination::Local(partition, hash) => (partition, hash),
@@ -54,12 +84,16 @@ impl ReplicaWriter {
             && let deadline = Some(deadline_of(source, &header))
             && let Some(read) = cx.stage(at, &address, ticket, IncomingValues::Unverified(&item), deadline)
         {
-            let merge = IncomingMerge { source, header, address, incoming: StoredItem::new(item, record) };
+            let merge = IncomingMerge { source, header, address, incoming: StoredItem::new(item, record), basis };
             return self.continue_merge(cx, at, merge, read);
         }
         let item = decode_verified(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot merge a corrupt item: {error}")))?;
-        self.merge_into(cx, (source, header), at, address, StoredItem::new(item, record))
+        self.merge_into(
+            cx,
+            at,
+            IncomingMerge { source, header, address, incoming: StoredItem::new(item, record), basis },
+        )
     }
 
     pub(crate) fn accept_hint(
@@ -102,26 +136,20 @@ impl ReplicaWriter {
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot store a corrupt hint: {error}")))?;
         let epoch = header.purge_epoch.min(cx.env().purge.epoch);
         let key = ItemKey::new(&address, hash).hint_key(HintId { target, partition, epoch });
-        self.merge_into(cx, (source, header), ItemRef::new(partition, &key), address, StoredItem::new(item, record))
+        let merge = IncomingMerge { source, header, address, incoming: StoredItem::new(item, record), basis: None };
+        self.merge_into(cx, ItemRef::new(partition, &key), merge)
     }
 
     /// Reads the local item or hint at `key` and merges a peer's item into it.
-    fn merge_into(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        (source, header): (Source, Header),
-        at: ItemRef<'_>,
-        address: Address,
-        incoming: StoredItem,
-    ) -> Result<(), Failure> {
-        let initial_policy = cx.env().initial_policy(address.table());
-        let is_sufficient = |ours: &Siblings| replaces_values(&incoming.item, ours, initial_policy);
+    fn merge_into(&mut self, cx: &mut ShardContext<'_>, at: ItemRef<'_>, merge: IncomingMerge) -> Result<(), Failure> {
+        let initial_policy = cx.env().initial_policy(merge.address.table());
+        let is_sufficient = |ours: &Siblings| replaces_values(&merge.incoming.item, ours, initial_policy);
         if let Some(item_header) = cx.read_cached_header(at, is_sufficient) {
-            Self::merge(cx, (source, header), &address, at.partition, at.key, incoming, Ok(Some(item_header)));
+            Self::merge(cx, at, merge, Ok(Some(item_header)));
             return Ok(());
         }
-        let read = cx.read_part(at, &address, Ticket::ReplicaWrite(self.pending.next_id()), ReadNeed::Header);
-        self.continue_merge(cx, at, IncomingMerge { source, header, address, incoming }, read)
+        let read = cx.read_part(at, &merge.address, Ticket::ReplicaWrite(self.pending.next_id()), ReadNeed::Header);
+        self.continue_merge(cx, at, merge, read)
     }
 
     /// Merges a peer's item if `read` has enough of the local copy, and otherwise waits for it.
@@ -144,10 +172,7 @@ impl ReplicaWriter {
                 let read = cx.read_local(at, &merge.address, Ticket::ReplicaWrite(self.pending.next_id()));
                 return self.continue_merge(cx, at, merge, read);
             }
-            LocalRead::Ready(copy) => {
-                let IncomingMerge { source, header, address, incoming } = merge;
-                Self::merge(cx, (source, header), &address, at.partition, at.key, incoming, copy);
-            }
+            LocalRead::Ready(copy) => Self::merge(cx, at, merge, copy),
             LocalRead::Pending => self.pending.insert(merge),
             LocalRead::QueueFull => return Err(latch_full_failure()),
         }
@@ -185,15 +210,9 @@ impl ReplicaWriter {
     ///
     /// The limits of puts never reject or truncate a merge. It fails only if the copy is unreadable, the disk is full,
     /// the hint cannot be accepted or the result does not fit a record.
-    fn merge(
-        cx: &mut ShardContext<'_>,
-        (source, header): (Source, Header),
-        address: &Address,
-        partition: PartitionId,
-        key: &ItemKey,
-        theirs: StoredItem,
-        copy: LocalCopy,
-    ) {
+    fn merge(cx: &mut ShardContext<'_>, at: ItemRef<'_>, merge: IncomingMerge, copy: LocalCopy) {
+        let ItemRef { partition, key } = at;
+        let IncomingMerge { source, header, ref address, incoming: theirs, basis } = merge;
         let ours = match copy {
             Ok(ours) => ours,
             Err(unreadable) => {
@@ -203,6 +222,10 @@ impl ReplicaWriter {
                 return;
             }
         };
+        if let Some(basis) = basis.filter(|basis| !accepts_offer(cx, at, address, basis, ours.as_ref())) {
+            let detail = ReadDetail::PreRead { write_id: basis.write_id, allows_header: true };
+            return ReplicaReader::send_copy(cx, (source, header.correlation), partition, key, Ok(ours), &detail);
+        }
         if let Some(ours) = ours.as_ref().filter(|ours| !key.is_hint() && ours.item.register().is_none()) {
             cx.log_late_writes(ItemRef::new(partition, key), &ours.item, &theirs.item);
         }
@@ -243,6 +266,36 @@ impl ReplicaWriter {
             false => cx.reply_when_durable(source, key, bytes),
         }
     }
+}
+
+/// Returns whether this owner's reply to a pre-read would have counted, and would have added nothing to `basis`: I54
+/// (offers are checked).
+fn accepts_offer(
+    cx: &ShardContext<'_>,
+    at: ItemRef<'_>,
+    address: &Address,
+    basis: &OfferBasis,
+    ours: Option<&StoredItem>,
+) -> bool {
+    // The other peer has accepted the offer, and a repair or a later write has overtaken this frame.
+    if ours.is_some_and(|ours| ours.item.knows(basis.dot)) {
+        return true;
+    }
+    let counts = !cx.is_key_unverified(at.partition, at.key.as_bytes()) && !cx.is_unchecked(at.partition);
+    if !counts || cx.logged_writes(at, basis.write_id).next().is_some() {
+        return false;
+    }
+    if cx.env().has_bug(InjectedBug::NoBasisCheck) {
+        return true;
+    }
+    let Some(ours) = ours else { return true };
+    if ItemHeader::extract(&ours.record).is_ok_and(|header| header == basis.header) {
+        return true;
+    }
+    let Ok(basis) = ItemHeader::decode(&basis.header) else { return false };
+    let mut joined = basis.item().clone();
+    joined.join(&ours.item, cx.env().initial_policy(address.table()));
+    joined.same_metadata(basis.item())
 }
 
 fn record_limit_failure() -> Failure {

@@ -541,14 +541,14 @@ pub(super) fn forward_of_frame(
 /// Prepares the forwarding of a get or put that this node has begun to coordinate.
 pub(super) fn forward_of_operation(cx: &ShardContext<'_>, operation: Operation) -> ForwardedRequest {
     let Operation { source, header, partition, .. } = operation;
-    let (body, is_minted) = match operation.request {
+    let (body, is_attempted) = match operation.request {
         ClientRequest::Get { requested, .. } => {
             (RequestBody::Get(GetRequest { address: operation.address, consistency: requested }), false)
         }
-        ClientRequest::Put(put) => (RequestBody::Put(put.request), put.stage.is_minted()),
+        ClientRequest::Put(put) => (RequestBody::Put(put.request), put.is_repeat || put.stage.is_minted()),
     };
     let mut forward = forward_of_frame(cx, source, Frame { header, body }, partition);
-    forward.attempted |= is_minted;
+    forward.attempted |= is_attempted;
     forward.purge_epoch = operation.purge_epoch;
     forward
 }

@@ -48,7 +48,7 @@ use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use quorate_protocol::version::{CausalContext, Dot, OriginKind, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
 
-use super::operation::{Operation, PutStage, PutState};
+use super::operation::{Operation, PutStage};
 use super::replicate::Replicator;
 use super::write::{add_receipt, covers_context, live_version_count, reply_token};
 use crate::env::{InjectedBug, Ticket};
@@ -164,9 +164,10 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     // A log can name a write that the item does not know, because it was lost or its value never arrived. Taking that
     // for the first attempt would acknowledge a write that the replicated item does not contain.
     let reported = put.stage.reads().into_iter().flat_map(|reads| &reads.prior_writes);
-    let logged = cx.logged_writes(operation.item_ref(), write_id).chain(reported.copied());
+    let offered = put.offer.open_dot().map(|dot| (dot, put.fingerprint()));
+    let logged = cx.logged_writes(operation.item_ref(), write_id).chain(reported.copied()).chain(offered);
     let prior_writes: Vec<_> = versions.chain(receipts).chain(logged.filter(|(dot, _)| item.knows(*dot))).collect();
-    if prior_writes.is_empty() && may_have_lost_receipt(cx, item, put) {
+    if prior_writes.is_empty() && may_have_lost_receipt(cx, item, operation) {
         return WriteIdStatus::Forgotten;
     }
     if put.request.mode == WriteMode::Patch && !prior_writes.is_empty() {
@@ -184,10 +185,11 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     classify_write_id(&prior_writes, put.fingerprint(), &put.context, has_nothing_to_replace)
 }
 
-/// Returns whether `item` may have evicted or purged a receipt of `put`.
-fn may_have_lost_receipt(cx: &ShardContext<'_>, item: &Siblings, put: &PutState) -> bool {
-    let write_id = put.request.write_id;
-    if !write_id.is_uuid_v7() || put.is_repeat {
+/// Returns whether `item` may have evicted or purged a receipt of the operation's write.
+fn may_have_lost_receipt(cx: &ShardContext<'_>, item: &Siblings, operation: &Operation) -> bool {
+    let write_id = operation.request.put().request.write_id;
+    // A late first attempt must not escape this check by becoming a repeat after its offer.
+    if !write_id.is_uuid_v7() || operation.header.is_repeat() {
         return item.receipts().may_have_evicted(write_id);
     }
     if cx.env().has_bug(InjectedBug::ApplyForgottenUuid) {

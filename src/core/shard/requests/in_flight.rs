@@ -29,6 +29,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Body, Failure};
 use slab::Slab;
 
+use super::offer::{OfferState, PutsByItem};
 use super::operation::{ClientRequest, ForwardedRequest, Operation, OperationStage};
 use super::timers::{RequestTimers, TimerKind};
 use super::witness::WitnessState;
@@ -48,6 +49,7 @@ pub(crate) struct InFlightRequests {
     operations: Slab<Operation>,
     forwards: Slab<ForwardedRequest>,
     timers: RequestTimers,
+    pub(super) puts: PutsByItem,
     /// The counter that distinguishes the IDs of successive requests that use the same slab entry.
     next_tag: u32,
     /// The number of operations whose clients have already been answered.
@@ -63,7 +65,7 @@ impl InFlightRequests {
         let operations = Slab::new();
         let forwards = Slab::new();
         let timers = RequestTimers::default();
-        Self { operations, forwards, timers, next_tag: 0, acked: 0, bytes: 0, bytes_max }
+        Self { operations, forwards, timers, puts: PutsByItem::default(), next_tag: 0, acked: 0, bytes: 0, bytes_max }
     }
 
     /// Returns the bytes of the shard's memory budget that the requests in flight use.
@@ -133,8 +135,10 @@ impl InFlightRequests {
         if self.acked >= ACKED_MAX || self.bytes > self.bytes_max / 2 {
             return false;
         }
-        let Some(operation) = self.get_mut(id) else { return false };
+        let operation = self.operations.get_mut(slab_index(id)).filter(|operation| operation.id == id);
+        let Some(operation) = operation else { return false };
         if operation.stage == OperationStage::Pending {
+            self.puts.remove(operation);
             operation.stage = OperationStage::Acked;
             self.acked += 1;
         }
@@ -148,6 +152,7 @@ impl InFlightRequests {
             ClientRequest::Put(put) => put.request.body_bytes(),
         };
         self.bytes += operation.charged_bytes;
+        self.puts.add(&operation);
         let tag = self.allocate_tag();
         let deadline = operation.deadline;
         let entry = self.operations.vacant_entry();
@@ -172,6 +177,24 @@ impl InFlightRequests {
         id
     }
 
+    pub(super) fn get(&self, id: u64) -> Option<&Operation> {
+        self.operations.get(slab_index(id)).filter(|operation| operation.id == id)
+    }
+
+    /// Returns the state of an operation's offer. A get or a finished operation has none.
+    pub(super) fn offer_of(&self, id: u64) -> OfferState {
+        match self.get(id).map(|operation| &operation.request) {
+            Some(ClientRequest::Put(put)) => put.offer,
+            _ => OfferState::None,
+        }
+    }
+
+    /// Lets a put wait if another put of its item has an open offer, and returns whether it does.
+    pub(super) fn try_wait_for_offer(&mut self, id: u64) -> bool {
+        let operation = self.operations.get(slab_index(id)).filter(|operation| operation.id == id);
+        operation.is_some_and(|operation| self.puts.try_wait(operation))
+    }
+
     pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Operation> {
         self.operations.get_mut(slab_index(id)).filter(|operation| operation.id == id)
     }
@@ -182,6 +205,9 @@ impl InFlightRequests {
         self.acked -= usize::from(was_acked);
         let operation = self.operations.try_remove(slab_index(id))?;
         self.bytes -= operation.charged_bytes;
+        if !was_acked {
+            self.puts.remove(&operation);
+        }
         Some(operation)
     }
 

@@ -31,6 +31,7 @@
 //!   the first is a *repeat*, and leaves a *receipt* with the ID in the item.
 //! - **Pre-read**: a quorum read that the coordinator runs before some puts, to learn which versions to replace and
 //!   whether the write ID has been used already. An attempt whose pre-read reached a quorum of owners is *checked*.
+//! - **Offer**: a pre-read and the replication of a put in one round.
 //!
 //! # Steps of a put
 //!
@@ -58,7 +59,8 @@
 //! 10. **Follow up.** The operation waits for the remaining owners until its deadline and then sends hints for them.
 //!     `Replicator::retire` keeps a key hint for every owner that has neither the write nor a hint on a fallback.
 //!
-//! A delete is a put that writes a tombstone.
+//! A delete is a put that writes a tombstone. In a healthy cluster, most puts that would need step 3 skip it, and
+//! replicate as an offer, which the other owners check before they store it (see `offer`).
 //!
 //! # Steps of a get
 //!
@@ -84,6 +86,7 @@
 //! - I8 (deletes are permanent): a write is stamped above the cut, and hints keep the purge epoch of their data.
 //! - I9 (strict reads are monotonic): a get completes its write-back before it replies.
 //! - I47 (one node cannot make a quorum sloppy): a request does without a majority of the owners only with a witness.
+//! - I54 (offers are checked): no node stores an offered put before a second owner has confirmed its basis.
 //! - H2 (quorums are joint): while a partition moves, a request needs a quorum in the current replica set and in every
 //!   pending one.
 //!
@@ -107,6 +110,7 @@
 //! | `restart`     | Restarting requests after a partition's owners change                          |
 //! | `validate`    | Checks on a put's table, its context and the size of the resulting item        |
 //! | `overwrite`   | The pre-read of a put                                                          |
+//! | `offer`       | The pre-read and the replication of a put in one round                         |
 //! | `idempotency` | Recognizing retries by their write ID                                          |
 //! | `write_order` | The timestamp of an attempt and the versions that it replaces                  |
 //! | `lww`         | Clock skew in last-writer-wins tables                                          |
@@ -122,7 +126,7 @@
 //!
 //! Calls go from this file into the submodules, which report back through values: `read` returns `NextStep::Write` when
 //! a put can continue, and `forward` leaves a request in `Forwarder::undelivered` when no owner answers. Only `restart`
-//! calls back into `RequestCoordinator`.
+//! and `offer` call back into `RequestCoordinator`.
 
 mod fallback;
 mod fanout;
@@ -130,6 +134,7 @@ mod forward;
 mod idempotency;
 mod in_flight;
 mod lww;
+mod offer;
 mod operation;
 mod overwrite;
 mod range;
@@ -160,14 +165,15 @@ use quorate_protocol::types::{ConflictPolicy, Consistency, PartitionId, QuorumSi
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, RemoteSpan, Request, RequestBody, Step,
-    decode_control,
+    Failure, FailureCode, Frame, GetRequest, Header, Kind, MergeReplies, PutRequest, RemoteSpan, Request, RequestBody,
+    Step, decode_control,
 };
 
 use self::forward::{Forwarder, forward_of_frame, on_forward_deadline};
 use self::idempotency::try_handle_retry;
 use self::in_flight::is_forward_id;
 use self::lww::needs_clock;
+use self::offer::{OfferState, may_offer, unconfirmed_guess};
 use self::operation::{
     ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PreRead, PutStage, PutState,
     ReadPurpose,
@@ -304,6 +310,7 @@ impl RequestCoordinator {
             pre_read_epoch: cx.env().purge.epoch,
             is_repeat: header.is_repeat(),
             stage: PutStage::Unread,
+            offer: OfferState::Planned,
         };
         let put = ClientRequest::Put(Box::new(put));
         let operation = Operation::new(cx.env(), source, header, address, placement, hash, consistency, put);
@@ -313,13 +320,22 @@ impl RequestCoordinator {
         Ok(())
     }
 
-    /// Starts the quorum read with which some puts must first find the versions to replace. Any other put proceeds
-    /// directly to reading the local copy.
+    /// Starts the quorum read with which some puts must first find the versions to replace. Any other put, and one
+    /// that is offered instead, proceeds directly to reading the local copy.
     ///
     /// The put is forwarded to another owner instead if this node's clock is too skewed to timestamp it.
     fn prepare_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        if may_offer(&self.replicator.in_flight, cx, id) {
+            return self.advance(cx, NextStep::Write(id));
+        }
         let Some(operation) = self.replicator.operation(id) else { return };
         let put = operation.request.put_mut();
+        if put.offer == OfferState::Planned {
+            put.offer = OfferState::None;
+        }
+        if put.context.is_guess {
+            return self.replicator.reject(cx, id, &unconfirmed_guess());
+        }
         let policy = cx.env().view.policy(operation.address.table());
         put.pre_read_epoch = cx.env().purge.epoch;
         let mut pre_read = put.read_quorum;
@@ -353,6 +369,9 @@ impl RequestCoordinator {
                 return self.forwarder.forward_operation(&mut self.replicator, cx, id, &reason);
             }
         };
+        if self.replicator.in_flight.try_wait_for_offer(id) {
+            return;
+        }
         self.forwarder.avoid_slow_disk(&mut self.replicator, cx, id);
         let Some(operation) = self.replicator.operation(id) else { return };
         // The put may have read older hints, and its own hint then belongs to their purge epoch.
@@ -394,6 +413,9 @@ impl RequestCoordinator {
         }
         operation.end_wait(cx, (Step::DiskRead, None));
         operation.end_wait(cx, (Step::DiskWrite, None));
+        if operation.request.put().offer == OfferState::Planned {
+            return self.offer(cx, id, existing.as_ref());
+        }
         let mut item = merge_remote_item(cx, operation, existing.as_ref());
         if keeps_unread_value(cx, operation, &item) {
             let put = operation.request.put_mut();
@@ -479,12 +501,16 @@ impl RequestCoordinator {
         self.replicator.failed.push((forward_of_frame(cx, source, frame, partition), failure));
     }
 
-    /// Coordinates the forwarded requests that no owner answered, and forwards those that this node has failed.
+    /// Coordinates the forwarded requests that no owner answered, resumes the puts that have waited for an offer, and
+    /// forwards the requests that this node has failed.
     ///
-    /// Both kinds are only queued, so this must be called after any input that may have advanced a request.
+    /// All of them are only queued, so this must be called after any input that may have advanced a request.
     pub(crate) fn coordinate_undelivered(&mut self, cx: &mut ShardContext<'_>) {
         while let Some(forward) = self.forwarder.undelivered.pop() {
             self.coordinate_as_fallback(cx, &forward);
+        }
+        for id in std::mem::take(&mut self.replicator.in_flight.puts.released) {
+            self.advance(cx, NextStep::Write(id));
         }
         self.forwarder.forward_failed(&mut self.replicator, cx);
     }
@@ -525,8 +551,13 @@ impl RequestCoordinator {
         }
         let next = match frame.kind() {
             Some(Kind::ReadReply) => self.reads.handle_read_reply(replicator, cx, peer, frame),
-            Some(Kind::PreReadReply) => self.reads.handle_pre_read_reply(replicator, cx, peer, &frame),
-            Some(Kind::MergeReply) => return replicator.handle_merge_replies(cx, peer, frame),
+            Some(Kind::PreReadReply) => {
+                if self.on_offer_declined(cx, frame.header.correlation, peer, Some(&frame)) {
+                    return;
+                }
+                self.reads.handle_pre_read_reply(&mut self.replicator, cx, peer, &frame)
+            }
+            Some(Kind::MergeReply) => return self.handle_merge_replies(cx, peer, frame),
             Some(Kind::HintReply) => return replicator.handle_hint_reply(cx, peer, &frame),
             Some(Kind::WitnessReply) => {
                 let id = frame.header.correlation;
@@ -546,13 +577,32 @@ impl RequestCoordinator {
                         operation.disk_full = Some(message.into());
                     }
                 }
-                self.reads.handle_peer_error(replicator, cx, peer, id)
+                return self.on_peer_error(cx, peer, id);
             }
             // After a `ReplicaConfigReply`, the request restarts once the two nodes agree on the replica configuration.
             // A reply of an unexpected kind counts as no reply, and the deadline still ends the operation.
             _ => return,
         };
         self.advance(cx, next);
+    }
+
+    /// Handles an owner's `MergeReply` frame, which can acknowledge several operations at once.
+    fn handle_merge_replies(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
+        let Ok(MergeReplies { reply, other_correlations: other_ids }) = MergeReplies::decode(frame.body) else {
+            return;
+        };
+        for id in std::iter::once(frame.header.correlation).chain(other_ids) {
+            self.on_offer_acked(cx, id, peer);
+            self.replicator.handle_merge_reply(cx, peer, id, reply);
+        }
+    }
+
+    /// Handles a peer that has failed a request of the operation `id`.
+    fn on_peer_error(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64) {
+        if !self.on_offer_declined(cx, id, peer, None) {
+            let next = self.reads.handle_peer_error(&mut self.replicator, cx, peer, id);
+            self.advance(cx, next);
+        }
     }
 
     /// Checks the quorum of an operation again, because it may have been waiting for a witness or a probe.
@@ -590,8 +640,7 @@ impl RequestCoordinator {
         if is_forward_id(id) {
             return self.forwarder.on_owner_lost(&mut self.replicator, cx, peer, id);
         }
-        let next = self.reads.handle_peer_error(&mut self.replicator, cx, peer, id);
-        self.advance(cx, next);
+        self.on_peer_error(cx, peer, id);
     }
 
     /// Handles the loss of the connection to `peer`.
@@ -614,7 +663,10 @@ impl RequestCoordinator {
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         while let Some((id, timer)) = self.replicator.in_flight.pop_due(cx.now().instant) {
             let replicator = &mut self.replicator;
+            let has_offer = replicator.in_flight.offer_of(id).is_sent();
             match (timer, is_forward_id(id)) {
+                (TimerKind::Hedge, false) if has_offer => self.check_offer_peer(cx, id),
+                (TimerKind::ReplicaTimeout, false) if has_offer => self.on_offer_timeout(cx, id),
                 (TimerKind::Deadline, false) => replicator.on_deadline(cx, id),
                 (TimerKind::Deadline, true) => on_forward_deadline(replicator, cx, id),
                 (TimerKind::Hedge, true) => self.forwarder.hedge(replicator, cx, id),

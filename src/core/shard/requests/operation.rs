@@ -6,7 +6,7 @@
 //! | `read` | `write` | Get         | Put                                                    |
 //! |--------|---------|-------------|--------------------------------------------------------|
 //! | `Some` | `None`  | quorum read | pre-read, or fetching the versions in the context      |
-//! | `None` | `None`  |             | reading the local copy                                 |
+//! | `None` | `None`  |             | reading the local copy, or waiting for an offer        |
 //! | `None` | `Some`  |             | replication                                            |
 //! | `Some` | `Some`  | write-back  |                                                        |
 
@@ -26,6 +26,7 @@ use quorate_protocol::version::{
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, RequestBody, Step, WriteMode};
 
+use super::offer::OfferState;
 use super::witness::WitnessState;
 use crate::env::Verb;
 use crate::env::{InjectedBug, Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
@@ -74,7 +75,7 @@ pub(crate) struct Operation {
     pub(crate) read: Option<ReadState>,
     /// The acknowledgments of the write. Set when replication starts.
     pub(super) write: Option<WriteQuorum>,
-    /// The encoded item that is being replicated, kept for hints and resends. Empty until replication starts.
+    /// The encoded item that is being replicated, kept for hints and resends. Empty until it is first sent.
     pub(crate) record: Bytes,
     /// The peer indexes of the fallbacks that have been contacted in the current phase.
     pub(crate) fallbacks: Vec<u16>,
@@ -298,6 +299,7 @@ pub(crate) struct PutState {
     /// the item would keep one.
     pub(super) skips_values: bool,
     pub(super) stage: PutStage,
+    pub(super) offer: OfferState,
 }
 
 /// The progress of a put from its reads to its dot.

@@ -1,7 +1,7 @@
 //! The pre-read: a quorum read that finds the versions that a put replaces, and any earlier attempt of its write.
 //!
 //! The coordinator asks R owners, itself included, for their copy of the item and for earlier uses of the write ID.
-//! [`needs_pre_read`] lists the puts that do this.
+//! [`needs_pre_read`] lists the puts that do this, unless an offer takes its place (see `offer`).
 //!
 //! | Result of the pre-read        | Outcome                                                                        |
 //! |-------------------------------|--------------------------------------------------------------------------------|
@@ -35,7 +35,7 @@ use super::timers::TimerKind;
 use super::write_order::id_time;
 use crate::env::{InjectedBug, remaining_ms};
 use crate::local::{ReadNeed, ShardContext};
-use crate::quorum::Slot;
+use crate::quorum::{Slot, SlotSet};
 
 /// The timeout of the pre-read, as a multiple of the timeout for a replica write. The read may have to wait for the
 /// disk.
@@ -72,23 +72,30 @@ pub(super) fn needs_pre_read(cx: &ShardContext<'_>, put: &PutState, policy: Conf
 /// current value, because both require a read quorum.
 pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardContext<'_>, id: u64) {
     let Some(operation) = replicator.operation(id).filter(|operation| can_skip_read_quorum(operation)) else { return };
-    let owners = operation.owners;
-    let remote_slots = operation.remote_slots();
-    let remaining = Duration::from_millis(u64::from(remaining_ms(cx.now(), operation.deadline)));
-    let Some(read) = &mut operation.read else { return };
-    let contacted = remote_slots.filter(|slot| read.contacted.contains(*slot));
-    let timeout = contacted
-        .map(|slot| cx.env().fallback_delay(owners.peer(slot), PRE_READ_TIMEOUT_FACTOR, cx.now().instant))
+    let Some(contacted) = operation.read.as_ref().map(|read| read.contacted) else { return };
+    let deadline = cx.now().instant.after(pre_read_timeout(cx, operation, contacted));
+    if let Some(read) = &mut operation.read {
+        read.pre_read_deadline = Some(deadline);
+    }
+    replicator.in_flight.set_timer(deadline, id, TimerKind::Hedge);
+}
+
+/// Returns the time for which a pre-read or an offer waits for the `contacted` owners.
+pub(super) fn pre_read_timeout(cx: &ShardContext<'_>, operation: &Operation, contacted: SlotSet) -> Duration {
+    let timeout = operation
+        .remote_slots()
+        .filter(|slot| contacted.contains(*slot))
+        .map(|slot| cx.env().fallback_delay(operation.owners.peer(slot), PRE_READ_TIMEOUT_FACTOR, cx.now().instant))
         .max()
         .map(|timeout| timeout.max(cx.env().peers.latency.timeout_min()));
     // The timeout must not be zero. The timer is set again for as long as the local read is pending, so a timer that
     // is due immediately would loop forever.
-    let deadline = cx
-        .now()
-        .instant
-        .after(timeout.unwrap_or_default().min(remaining / PRE_READ_BUDGET_DIVISOR).max(PRE_READ_TIMEOUT_MIN));
-    read.pre_read_deadline = Some(deadline);
-    replicator.in_flight.set_timer(deadline, id, TimerKind::Hedge);
+    timeout.unwrap_or_default().min(pre_read_time_max(cx, operation)).max(PRE_READ_TIMEOUT_MIN)
+}
+
+/// Returns the part of the remaining time that one wait of a pre-read may take.
+pub(super) fn pre_read_time_max(cx: &ShardContext<'_>, operation: &Operation) -> Duration {
+    Duration::from_millis(u64::from(remaining_ms(cx.now(), operation.deadline))) / PRE_READ_BUDGET_DIVISOR
 }
 
 /// Encodes a read request for a replica. A read that checks whether a put is a retry also carries the put's write ID.

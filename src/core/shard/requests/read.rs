@@ -129,6 +129,37 @@ impl ReadCoordinator {
         consistency: Consistency<QuorumSize>,
         purpose: ReadPurpose,
     ) -> NextStep {
+        self.start_read_with(replicator, cx, id, consistency, purpose, None)
+    }
+
+    /// Starts a pre-read to which `peer` has already sent its `reply`.
+    pub(super) fn start_pre_read_with(
+        &mut self,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        peer: PeerIndex,
+        reply: &Frame,
+    ) -> NextStep {
+        let id = reply.header.correlation;
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let consistency = operation.request.put().read_quorum;
+        let contacted = operation.owners.slot_of(peer);
+        match self.start_read_with(replicator, cx, id, consistency, ReadPurpose::PreRead, contacted) {
+            NextStep::Wait => self.handle_pre_read_reply(replicator, cx, peer, reply),
+            next => next,
+        }
+    }
+
+    /// Like [`Self::start_read`], but sends no request to the owner that was `contacted` before.
+    fn start_read_with(
+        &mut self,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        id: u64,
+        consistency: Consistency<QuorumSize>,
+        purpose: ReadPurpose,
+        contacted: Option<Slot>,
+    ) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let initial_policy = cx.env().initial_policy(operation.address.table());
         let mut quorums = operation.owners.quorums(consistency.required);
@@ -142,7 +173,10 @@ impl ReadCoordinator {
         if cx.is_unchecked(operation.partition) {
             quorum.mark_unchecked(local_slot);
         }
-        operation.read = Some(ReadState::new(quorum, purpose, local_slot));
+        let read = operation.read.insert(ReadState::new(quorum, purpose, local_slot));
+        if let Some(slot) = contacted {
+            read.contacted.insert(slot);
+        }
         operation.sent_at = cx.now().instant;
         // Contact the peers first, so that a slow local disk overlaps with the round trips instead of adding to them.
         fill_read_quorum(cx, operation);

@@ -29,11 +29,12 @@ use quorate_protocol::latency::{Congestion, POSTPONEMENT};
 use quorate_protocol::replica::decode_verified;
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, Frame, Kind, MergeReplies, MergeReply, MergeRequest, Step};
+use quorate_protocol::wire::{Failure, Frame, Kind, MergeReply, MergeRequest, Step};
 
 use super::fallback::{hint_failed_owners, send_hint};
 use super::forward::{forward_of_operation, is_chunk_write, may_forward_after};
 use super::in_flight::InFlightRequests;
+use super::offer::final_failure;
 use super::operation::{ClientRequest, CoordinatorRole, ForwardedRequest, Operation, OperationStage};
 use super::reply::{quorum_failure, repair_missed_owners, send_get_reply, send_put_reply};
 use super::timers::TimerKind;
@@ -166,33 +167,35 @@ impl Replicator {
     /// Merges the versions being replicated into the coordinator's own copy of the item. That copy counts toward W once
     /// it is stored.
     ///
-    /// This is used for write-backs, and for a put that was restarted after it got its dot. If the local copy
-    /// is unreadable or there is no space, the local write counts as failed.
+    /// This is used for write-backs, for an accepted offer, and for a put that was restarted after it got its dot. If
+    /// the local copy is unreadable or there is no space, the local write counts as failed.
     pub(super) fn merge_into_local_copy(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
         let Some(operation) = self.operation(id) else { return };
         operation.end_wait(cx, (Step::DiskRead, None));
         let merged = match &operation.read {
             Some(read) => read.quorum.merged().clone(),
-            // A restarted put has no read state, but it has kept the record that it sent.
+            // A put has no read state, but it has kept the record that it sent.
             None => decode_verified(&operation.address, &operation.record).unwrap_or_default(),
         };
         let partition = operation.partition;
         let key = operation.key.clone();
         let local_slot = operation.local_slot;
-        let initial_policy = cx.env().initial_policy(operation.address.table());
+        let is_put = matches!(operation.request, ClientRequest::Put(_));
         let Ok(stored) = local else { return self.on_replica_write_failed(cx, id, local_slot) };
-        let mut item = stored.as_ref().map_or_default(|stored| stored.item.clone());
         let logged = cx.log_acknowledged(&key, stored.as_ref(), &merged);
-        if item.join(&merged, initial_policy) {
-            let record = item.to_record();
+        let merged = StoredItem::new(merged, operation.record.clone());
+        if let Some(joined) = cx.joined(&operation.address, stored.as_ref(), merged) {
             let old_bytes = stored.as_ref().map_or(0, |stored| stored.record.len());
-            let space_check = cx.check_space_for_item(&key, old_bytes, record.len());
-            if space_check.and_then(|()| cx.check_hint_capacity(&key, old_bytes, record.len())).is_err()
-                || !item.fits_record()
+            let space_check = cx.check_space_for_item(&key, old_bytes, joined.record.len());
+            if space_check.and_then(|()| cx.check_hint_capacity(&key, old_bytes, joined.record.len())).is_err()
+                || !joined.item.fits_record()
             {
                 return self.on_replica_write_failed(cx, id, local_slot);
             }
-            cx.store(partition, &key, stored.as_ref(), StoredItem::new(item, record), StoreCause::Acknowledged(logged));
+            if is_put {
+                cx.cache_next_write();
+            }
+            cx.store(partition, &key, stored.as_ref(), joined, StoreCause::Acknowledged(logged));
         }
         if cx.poll_stored(&key, logged, Ticket::Operation(id)) {
             self.on_local_write_stored(cx, id);
@@ -217,18 +220,14 @@ impl Replicator {
         self.poll_write(cx, id);
     }
 
-    /// Handles an owner's `MergeReply` frame, which can acknowledge several operations at once.
-    pub(super) fn handle_merge_replies(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
-        let Ok(MergeReplies { reply, other_correlations: other_ids }) = MergeReplies::decode(frame.body) else {
-            return;
-        };
-        for id in std::iter::once(frame.header.correlation).chain(other_ids) {
-            self.handle_merge_reply(cx, peer, id, reply);
-        }
-    }
-
     /// Counts an owner's reply toward the write quorum of one operation.
-    fn handle_merge_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64, reply: MergeReply) {
+    pub(super) fn handle_merge_reply(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        peer: PeerIndex,
+        id: u64,
+        reply: MergeReply,
+    ) {
         let Some(operation) = self.in_flight.get_mut(id) else { return };
         let slot = operation.owners.slot_of(peer);
         let latency = slot.map(|slot| operation.elapsed_since_sent(slot, cx.now().instant));
@@ -461,10 +460,18 @@ impl Replicator {
     }
 
     fn fail_or_forward(&mut self, cx: &mut ShardContext<'_>, operation: Operation, failure: &Failure) {
-        if may_forward_after(cx, operation.source, &operation.header, operation.partition, failure.code) {
-            self.failed.push((forward_of_operation(cx, operation), failure.clone()));
+        let Operation { source, correlation, .. } = operation;
+        let (reported, is_guess) = match &operation.request {
+            ClientRequest::Put(put) => (final_failure(put, failure), put.context.is_guess),
+            ClientRequest::Get { .. } => (failure.clone(), false),
+        };
+        if is_guess {
+            // The front end reads a quorum, and sends the update again.
+            cx.env_mut().reply_uncounted_failure(source, correlation, &reported);
+        } else if may_forward_after(cx, source, &operation.header, operation.partition, failure.code) {
+            self.failed.push((forward_of_operation(cx, operation), reported));
         } else {
-            Self::send_failure(cx, operation.request.verb(), operation.source, operation.correlation, failure);
+            Self::send_failure(cx, operation.request.verb(), source, correlation, &reported);
         }
     }
 
@@ -494,7 +501,7 @@ fn record_chunk_quorum(cx: &mut ShardContext<'_>, operation: &Operation, latency
 
 /// Returns whether a busy link explains why the owner in `slot` has not acknowledged a write. A hint would only add
 /// load, and could leave all acknowledged copies in one site: I36 (congestion is not failure).
-fn waits_for_link(cx: &ShardContext<'_>, operation: &Operation, slot: Slot) -> bool {
+pub(super) fn waits_for_link(cx: &ShardContext<'_>, operation: &Operation, slot: Slot) -> bool {
     let env = cx.env();
     let now = cx.now().instant;
     let peer = operation.owners.peer(slot);

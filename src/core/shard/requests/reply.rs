@@ -3,8 +3,8 @@
 //! Both the reply to a successful put and the error for a failed one list the nodes that have a copy, as required by
 //! I7 (acknowledgments are accurate).
 
-use quorate_protocol::types::{Hlc, plural};
-use quorate_protocol::version::Receipt;
+use quorate_protocol::types::{Address, Hlc, plural};
+use quorate_protocol::version::{CausalContext, Receipt, Siblings};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, Reply, StoredCopies, StoredCopy};
 
@@ -22,20 +22,31 @@ use crate::quorum::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot, Slot
 pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -> Option<usize> {
     let quorum = &operation.read.as_ref()?.quorum;
     let merged = quorum.merged();
-    let mut visible = merged.visible(cx.expiry_time()).with_policy(cx.env().view.policy(operation.address.table()));
-    let versions = visible.live.len();
-    if versions < merged.versions().len() {
-        // The reply is charged for its values, so they must not keep the hidden ones of their record in memory.
-        visible.live.iter_mut().for_each(|version| version.value = version.value.to_vec().into());
-    }
-    let token =
-        visible.context.for_formats(cx.env().view.formats).to_token(&operation.address, &cx.env().view.token_keys);
     let has_local_copy = quorum.is_counted(operation.local_slot) && quorum.copy_of(operation.local_slot).is_some();
     let horizon = if has_local_copy && has_all_history(cx, operation) { cx.env().purge.horizon } else { Hlc::ZERO };
-    let reply = GetReply { token, versions: visible.live, horizon };
+    let reply = get_reply(cx, &operation.address, merged, horizon, |context| context);
+    let versions = reply.versions.len();
     let header = cx.env().response_header(Kind::GetReply, operation.correlation);
     cx.env_mut().reply(operation.source, Reply::Get(Frame { header, body: reply }));
     Some(versions)
+}
+
+/// Returns the live versions of `item`, with a token for the context that `mark` makes of the item's own.
+pub(super) fn get_reply(
+    cx: &ShardContext<'_>,
+    address: &Address,
+    item: &Siblings,
+    horizon: Hlc,
+    mark: impl FnOnce(CausalContext) -> CausalContext,
+) -> GetReply {
+    let view = &cx.env().view;
+    let mut visible = item.visible(cx.expiry_time()).with_policy(view.policy(address.table()));
+    if visible.live.len() < item.versions().len() {
+        // The reply is charged for its values, so they must not keep the hidden ones of their record in memory.
+        visible.live.iter_mut().for_each(|version| version.value = version.value.to_vec().into());
+    }
+    let token = mark(visible.context).for_formats(view.formats).to_token(address, &view.token_keys);
+    GetReply { token, versions: visible.live, horizon }
 }
 
 /// Acknowledges a put with its dot, a new context token and the list of nodes that have a copy.
@@ -134,6 +145,13 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
                 Failure::new(FailureCode::QuorumNotMet, message)
             }
         };
+    }
+    if matches!(&operation.request, ClientRequest::Put(put) if put.offer.is_sent()) {
+        let message = format!(
+            "write quorum not met: no other owner acknowledged in {elapsed_ms} ms; the write may still take effect; \
+             retry with the same write ID"
+        );
+        return Failure::new(FailureCode::QuorumNotMet, message);
     }
     let outcome = unwritten_outcome(operation);
     // A put that was still waiting for the local copy.

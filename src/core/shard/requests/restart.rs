@@ -7,8 +7,9 @@
 //! The next step depends on the state of the operation:
 //!
 //! - A get, or a put that has no dot yet, starts again from the beginning.
-//! - A put that has its dot keeps it. The same record is sent to all owners of the new configuration, and is merged
-//!   into the local copy if it is not there yet.
+//! - So does a put whose offer no peer has accepted yet, as a repeat. Its record is unchecked, and must not be merged.
+//! - Any other put that has its dot keeps it. The same record is sent to all owners of the new configuration, and is
+//!   merged into the local copy if it is not there yet.
 //! - A put that was already acknowledged to the client ends. A key hint delivers it to any owner that lacks it.
 //! - If this node no longer owns the partition, or must defer to the current owners under H7 (joining owners defer),
 //!   the request is forwarded. The owner recognizes a put by its write ID: I3 (retries are idempotent).
@@ -18,6 +19,7 @@ use quorate_protocol::types::PartitionId;
 
 use super::RequestCoordinator;
 use super::forward::forward_candidates;
+use super::offer::abandon_offer;
 use super::operation::{ClientRequest, CoordinatorRole, OperationStage, PutStage, ReadPurpose};
 use crate::local::ShardContext;
 
@@ -43,6 +45,7 @@ impl RequestRestarter<'_> {
     /// it.
     fn restart_operation(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let RequestCoordinator { replicator, reads, forwarder } = &mut *self.0;
+        abandon_offer(&mut replicator.in_flight, cx, id);
         let Some(id) = replicator.in_flight.reassign_id(id) else { return };
         let Some(operation) = replicator.operation(id) else { return };
         if operation.stage != OperationStage::Pending {

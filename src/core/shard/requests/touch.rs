@@ -73,7 +73,7 @@ pub(super) fn apply_touch(
         for original in item.visible(now).live {
             let hlc = item.hlc().tick(cut);
             item.replace(hlc, |version| version.dot == original.dot);
-            dot = cx.mint(operation.partition, &operation.key, existing);
+            dot = cx.mint(operation.item_ref(), existing, item);
             let policy = cx.env().initial_policy(operation.address.table());
             item.put(&CausalContext::default(), Version { dot, hlc, ..original }, policy);
         }

@@ -160,17 +160,9 @@ pub(super) fn apply_write(
     item: &mut Siblings,
 ) -> Result<(), Failure> {
     let operation = replicator.operation(id).expect("the caller checked that the operation is in flight");
-    let context = resolve_context(cx, operation, item)?;
-    let arrival = arrival_time(cx, operation);
-    let dot = match operation.request.put().request.mode {
-        WriteMode::Touch => apply_touch(cx, operation, arrival, existing, item)?,
-        _ => add_version(cx, operation, &context, arrival, existing, item)?,
-    };
+    build_write(cx, operation, existing, item)?;
     let partition = operation.partition;
     let key = operation.key.clone();
-    let token = reply_token(cx, &operation.address, &context, dot, item);
-    let versions = live_version_count(item, cx.expiry_time());
-    operation.request.put_mut().stage = PutStage::Minted { dot, token, versions };
     operation.start_write_quorum(cx.env());
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
     let record = replicator.replicate(cx, id, item, &[]);
@@ -189,6 +181,25 @@ pub(super) fn apply_write(
         replicator.on_local_write_stored(cx, id);
     }
     Ok(())
+}
+
+/// Applies a new write to `item` and prepares its reply, like [`apply_write`], but stores and sends nothing.
+pub(super) fn build_write(
+    cx: &mut ShardContext<'_>,
+    operation: &mut Operation,
+    existing: Option<&StoredItem>,
+    item: &mut Siblings,
+) -> Result<Dot, Failure> {
+    let context = resolve_context(cx, operation, item)?;
+    let arrival = arrival_time(cx, operation);
+    let dot = match operation.request.put().request.mode {
+        WriteMode::Touch => apply_touch(cx, operation, arrival, existing, item)?,
+        _ => add_version(cx, operation, &context, arrival, existing, item)?,
+    };
+    let token = reply_token(cx, &operation.address, &context, dot, item);
+    let versions = live_version_count(item, cx.expiry_time());
+    operation.request.put_mut().stage = PutStage::Minted { dot, token, versions };
+    Ok(dot)
 }
 
 /// Adds the version of a put or delete to `item`, and returns its dot.
@@ -230,7 +241,7 @@ fn add_version(
     let is_contended = order.replaces_concurrent(item);
     item.replace(hlc, |version| order.replaces(version) && !context.covers(version.dot));
     cx.env_mut().counters.concurrent_overwrites += u64::from(is_contended);
-    let dot = cx.mint(operation.partition, &operation.key, existing);
+    let dot = cx.mint(operation.item_ref(), existing, item);
     let expires_at = resolve_expiry(cx, request, arrival);
     // Without a context, there is no read whose expiry the write could keep.
     let keeps_expiry = request.keeps_expiry && !request.mode.is_delete() && !put.context.is_empty();

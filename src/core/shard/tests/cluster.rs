@@ -344,6 +344,12 @@ impl TestCluster {
         panic!("a timer is always due");
     }
 
+    /// Makes the running nodes take the path of the pre-read, as they do when an offer is not possible.
+    pub(super) fn without_offers(mut self) -> Self {
+        self.nodes.iter_mut().filter_map(|node| node.shard.as_mut()).for_each(Shard::disable_offers);
+        self
+    }
+
     /// Sets or clears the injected bug on all running nodes.
     pub(super) fn inject_bug(&mut self, bug: Option<InjectedBug>) {
         for shard in self.nodes.iter_mut().filter_map(|node| node.shard.as_mut()) {

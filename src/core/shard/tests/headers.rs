@@ -100,7 +100,7 @@ fn sloppy_read_with_headers_repairs_every_stale_replica() {
 
 #[test]
 fn lww_read_fetches_newer_version_but_not_older() {
-    let mut cluster = three_nodes();
+    let mut cluster = three_nodes().without_offers();
     let k = table_address("latest", "k");
     put(&mut cluster, 0, &k, 1, &large("a"));
     cluster.advance(Duration::from_millis(5));

@@ -21,7 +21,7 @@ fn many_overwrites_leave_one_value_per_coordinator_with_one_pre_read_each() {
     const WRITERS: usize = 2 * VERSIONS_MAX;
     for (k, coordinators) in [(address("k"), 1), (address("k"), 3), (table_address("latest", "k"), 3)] {
         for send in [TestCluster::send_put, TestCluster::send_repeat] {
-            let mut cluster = three_nodes();
+            let mut cluster = three_nodes().without_offers();
             let put = |writer| overwrite_request(&k, writer as u128 + 1, "value");
             let requests: Vec<u64> = (0..WRITERS).map(|at| send(&mut cluster, at % coordinators, &put(at))).collect();
             let mut pre_reads = 0;
@@ -42,7 +42,7 @@ fn many_overwrites_leave_one_value_per_coordinator_with_one_pre_read_each() {
 /// The kept writes have lower dots of the same actor than the replaced one, so the version vector covers them.
 #[test]
 fn overwrite_keeps_concurrent_writes_that_have_a_context() {
-    let (mut cluster, k) = (three_nodes(), address("k"));
+    let (mut cluster, k) = (three_nodes().without_offers(), address("k"));
     let token = cluster.put(0, &overwrite_request(&k, 1, "old")).unwrap_put().token;
     let last = cluster.send_put(0, &overwrite_request(&k, 2, "last"));
     overtake(&mut cluster, last, |cluster| {
@@ -59,7 +59,7 @@ fn overwrite_keeps_concurrent_writes_that_have_a_context() {
 
 #[test]
 fn delete_replaces_concurrent_deletes_but_no_concurrent_value() {
-    let (mut cluster, k) = (three_nodes(), address("k"));
+    let (mut cluster, k) = (three_nodes().without_offers(), address("k"));
     cluster.send_put(0, &overwrite_request(&k, 1, "added"));
     for id in 2..10 {
         cluster.send_put(0, &blind_delete_request(&k, id));
@@ -74,7 +74,7 @@ fn delete_replaces_concurrent_deletes_but_no_concurrent_value() {
 fn overtaken_attempt_does_not_replace_a_later_overwrite() {
     for k in [address("k"), table_address("latest", "k")] {
         for is_repeat_slow in [false, true] {
-            let mut cluster = three_nodes();
+            let mut cluster = three_nodes().without_offers();
             let first = generated_overwrite(&cluster, &k, "first");
             let slow = if is_repeat_slow { cluster.send_repeat(2, &first) } else { cluster.send_put(2, &first) };
             overtake(&mut cluster, slow, |cluster| {
@@ -90,7 +90,7 @@ fn overtaken_attempt_does_not_replace_a_later_overwrite() {
 
 #[test]
 fn replacing_a_concurrent_retry_also_replaces_its_stranded_attempt() {
-    let (mut cluster, k) = (three_nodes(), address("k"));
+    let (mut cluster, k) = (three_nodes().without_offers(), address("k"));
     let retried = generated_overwrite(&cluster, &k, "retried");
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
     cluster.send_put(2, &retried);
@@ -106,7 +106,7 @@ fn replacing_a_concurrent_retry_also_replaces_its_stranded_attempt() {
 #[test]
 fn overwrite_without_a_read_quorum_is_not_replaceable() {
     for bug in [None, Some(InjectedBug::ReplaceableWithoutQuorum)] {
-        let (mut cluster, k) = (three_nodes(), address("k"));
+        let (mut cluster, k) = (three_nodes().without_offers(), address("k"));
         cluster.inject_bug(bug);
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::PreRead));
         cluster.put(0, &overwrite_request(&k, 1, "v").sloppy(1)).unwrap_put();

@@ -200,7 +200,7 @@ fn i3_token_of_retried_delete_excludes_later_writes() {
 #[test]
 fn i3_id_of_failed_delete_is_rejected_with_new_context() {
     for mode in [WriteMode::Delete, WriteMode::DeleteCurrent] {
-        let mut cluster = three_nodes();
+        let mut cluster = three_nodes().without_offers();
         let k = address("k");
         let first = cluster.put(0, &put_request(&k, 1, "v1", &Bytes::new()).strict(3)).unwrap_put();
         let token = if mode == WriteMode::Delete { first.token.clone() } else { Bytes::new() };

@@ -81,7 +81,7 @@ fn checked_attempt_is_stamped_at_arrival_whatever_the_clients_clock() {
 #[test]
 fn overwrite_is_stamped_above_a_found_version_that_an_update_replaces_first() {
     for bug in [None, Some(InjectedBug::StampBelowPreRead)] {
-        let mut cluster = three_synced_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os).without_offers();
         let k = address("k");
         cluster.inject_bug(bug);
         // Writes within one millisecond move the timestamp ahead of the clock.
@@ -117,7 +117,7 @@ fn coordinator_that_is_cut_off_stores_nothing() {
     for bug in [None, Some(InjectedBug::WriteAlone)] {
         for put in [overwrite_request(&k, 1, "v"), patch(&k, 1, "v", &Bytes::new())] {
             for knows_it in [false, true] {
-                let mut cluster = three_synced_nodes(Durability::Os);
+                let mut cluster = three_synced_nodes(Durability::Os).without_offers();
                 cluster.inject_bug(bug);
                 isolate(&mut cluster, 2);
                 (0..2).for_each(|peer| cluster.set_peer_up(2, peer, !knows_it));
@@ -360,7 +360,7 @@ fn uuid_from_before_the_horizon_is_accepted_or_can_be_replaced_at_any_node() {
 #[test]
 fn i3_delayed_attempt_of_a_fast_node_does_not_outrank_a_later_write() {
     for bug in [None, Some(InjectedBug::StampByOwnClock)] {
-        let mut cluster = three_synced_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os).without_offers();
         let k = table_address("latest", "k");
         cluster.inject_bug(bug);
         let retried = generated_overwrite(&cluster, &k, "retried");

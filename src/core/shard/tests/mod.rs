@@ -27,6 +27,7 @@ mod long_links;
 mod merkle;
 mod node_join;
 mod node_removal;
+mod offers;
 mod orphan_hints;
 mod overload;
 mod overwrite;
@@ -218,10 +219,11 @@ fn isolate(cluster: &mut TestCluster, node: usize) {
     cluster.drop_filter = Box::new(move |packet| packet.to == node || packet.from == node);
 }
 
-/// Drops all further merge requests to `node`.
+/// Drops all further merge requests and offers to `node`.
 fn drop_merges_to(cluster: &mut TestCluster, node: usize) {
-    cluster.drop_filter =
-        Box::new(move |packet: &Packet| packet.to == node && packet.frame.kind() == Some(Kind::Merge));
+    cluster.drop_filter = Box::new(move |packet: &Packet| {
+        packet.to == node && matches!(packet.frame.kind(), Some(Kind::Merge | Kind::Offer))
+    });
 }
 
 fn heal_network(cluster: &mut TestCluster) {

@@ -46,7 +46,7 @@ fn puts_with_context_of_absent_item_become_siblings() {
 /// finds the newer value. Overwriting that value would lose an acknowledged write.
 #[test]
 fn late_retry_at_owner_that_missed_first_attempt_keeps_newer_value() {
-    let mut cluster = three_nodes();
+    let mut cluster = three_nodes().without_offers();
     let k = address("k");
     let first = overwrite_request(&k, 1, "first");
     cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge));
@@ -90,7 +90,7 @@ fn retry_is_recognized_by_owner_that_received_writes_out_of_order() {
 #[test]
 fn retry_is_recognized_by_owners_that_acked_already_replaced_write() {
     for (bug, visible) in [(None, "since"), (Some(InjectedBug::OmitReceipts), "first")] {
-        let mut cluster = three_nodes();
+        let mut cluster = three_nodes().without_offers();
         cluster.inject_bug(bug);
         let k = address("k");
         let first = overwrite_request(&k, 1, "first");
@@ -109,7 +109,7 @@ fn retry_is_recognized_by_owners_that_acked_already_replaced_write() {
 /// If an owner acknowledged the retry before the fsync, a power loss could make it forget the write ID.
 #[test]
 fn retry_of_replaced_write_is_acked_only_after_fsync() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Sync);
+    let mut cluster = TestCluster::new(3, 3, Durability::Sync).without_offers();
     let k = address("k");
     let first = overwrite_request(&k, 1, "first");
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));

@@ -264,7 +264,7 @@ fn unreadable_tombstone_does_not_block_repair_and_is_purged_later() {
 #[test]
 fn leftover_tombstone_does_not_delete_a_value_written_after_the_purge() {
     for (table, with_context) in [("t", false), ("t", true), ("latest", false), ("latest", true)] {
-        let mut cluster = three_synced_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os).without_offers();
         let k = table_address(table, "k");
         let token = cluster.put(0, &put_request(&k, 1, "old", &Bytes::new())).unwrap_put().token;
         let late = write_and_capture(&mut cluster, &delete_request(&k, 2, &token));

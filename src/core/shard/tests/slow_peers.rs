@@ -207,6 +207,24 @@ fn i37_burst_beyond_the_budget_for_late_reads_does_not_wait() {
 }
 
 #[test]
+fn i37_offer_that_one_peer_refuses_does_not_wait_for_a_paused_one() {
+    let mut load = LoadedCluster::new(3);
+    load.run(50, &[Request::Get], healthy);
+    load.settled_values(&item(0));
+    let cluster = &mut load.cluster;
+    isolate(cluster, 0);
+    cluster.put(1, &overwrite_request(&item(0), 1, "missed")).unwrap_put();
+    isolate(cluster, SLOW_NODE);
+    let id = cluster.send_put(0, &overwrite_request(&item(0), 2, "new"));
+    for _ in 0..WAIT_MAX {
+        cluster.deliver_all();
+        cluster.advance(STEP);
+    }
+    cluster.responses.remove(&id).unwrap().unwrap_put();
+    assert_eq!(counters(cluster, 0).offers_undecided, 1);
+}
+
+#[test]
 fn i37_put_does_not_wait_to_fetch_its_context_from_a_paused_node() {
     let mut load = LoadedCluster::new(3);
     load.run(50, &[Request::Get], healthy);

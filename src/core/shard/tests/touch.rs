@@ -196,7 +196,7 @@ fn with_majority(request: PutRequest) -> PutRequest {
 fn i8_touch_undoes_no_concurrent_write() {
     let modes = [WriteMode::DeleteCurrent, WriteMode::Delete, WriteMode::Replace, WriteMode::Patch];
     for (mode, bug) in modes.into_iter().flat_map(|mode| [(mode, None), (mode, Some(InjectedBug::TouchMintsDot))]) {
-        let mut cluster = three_synced_nodes(Durability::Os);
+        let mut cluster = three_synced_nodes(Durability::Os).without_offers();
         cluster.inject_bug(bug);
         let k = address("k");
         let token = cluster.put(0, &put(&k, 1, "old", &Bytes::new())).unwrap_put().token;

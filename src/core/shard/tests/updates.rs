@@ -40,7 +40,7 @@ fn cluster_at(nodes: u16, level: FormatLevel) -> TestCluster {
     cluster
 }
 
-fn set_level(cluster: &mut TestCluster, level: FormatLevel) {
+pub(super) fn set_level(cluster: &mut TestCluster, level: FormatLevel) {
     for (view, node) in cluster.views.iter_mut().zip(&mut cluster.nodes) {
         Arc::make_mut(view).formats = ClusterFormats::at(level);
         node.shard.as_mut().unwrap().set_view(cluster.now, view.clone(), &mut node.disk);

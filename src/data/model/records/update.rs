@@ -1,10 +1,13 @@
 //! The read-modify-write loop that applies a record update.
+//!
+//! On an owner of the record, the first attempt starts from a guess instead of a quorum read, and so takes one round.
+//! If it is not acknowledged, for whatever reason, the update reads a quorum and builds its value again.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WriteId, backoff};
-use quorate_protocol::wire::{FailureCode, PutReply, PutRequest, WriteMode};
+use quorate_protocol::types::{Address, Consistency, Expiry, ExpiryError, Strictness, WriteId, backoff};
+use quorate_protocol::wire::{FailureCode, GetReply, PutReply, PutRequest, WriteMode};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{AttributeValue, Attributes, DeletedAttributes, RecordError, RecordUpdate};
@@ -41,6 +44,13 @@ struct PreparedUpdate {
     token: Bytes,
 }
 
+impl PreparedUpdate {
+    fn into_request(self, quorum: QuorumOptions, target: (Address, WriteId), changes_hash: Option<u64>) -> PutRequest {
+        let request = quorum.put(target, self.mode, (self.value, self.expires_at), self.token);
+        PutRequest { keeps_expiry: self.keeps_expiry, changes_hash, ..request }
+    }
+}
+
 impl RecordUpdate {
     /// Applies this update to the named attributes of a stored item within `timeout`.
     ///
@@ -73,6 +83,20 @@ impl RecordUpdate {
         let mut unconfirmed = None;
         // The error of an attempt that may have been stored. A later rejection must not claim that nothing was written.
         let mut indeterminate = None;
+        if attempt == Attempt::First
+            && let Some(guessed) = self.prepare_from_guess(items, &record, quorum, requested).await
+        {
+            let request = guessed.into_request(quorum, (record.clone(), write_id), changes_hash);
+            let error = match items.put_attempt(request, attempt).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            let code = I::failure_code(&error);
+            if code != Some(FailureCode::NotApplied) {
+                attempt = Attempt::Repeat;
+                indeterminate = code.is_none_or(FailureCode::may_have_applied).then_some(error);
+            }
+        }
         loop {
             let remaining = deadline.since(items.instant());
             let [jitter, ..] = items.random_id().to_le_bytes();
@@ -90,10 +114,11 @@ impl RecordUpdate {
                 Err(error) => return Err(indeterminate.unwrap_or(error)),
                 Ok(prepared) => prepared,
             };
-            let PreparedUpdate { value, expires_at, keeps_expiry, mode, token } = prepared.clone();
-            let is_blind = mode == WriteMode::Patch && token.is_empty() && read_quorum.strictness == Strictness::Sloppy;
-            let request = quorum.put((record.clone(), write_id), mode, (value, expires_at), token);
-            let error = match items.put_attempt(PutRequest { keeps_expiry, changes_hash, ..request }, attempt).await {
+            let request = prepared.clone().into_request(quorum, (record.clone(), write_id), changes_hash);
+            let is_blind = request.mode == WriteMode::Patch
+                && request.token.is_empty()
+                && read_quorum.strictness == Strictness::Sloppy;
+            let error = match items.put_attempt(request, attempt).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
@@ -142,6 +167,36 @@ impl RecordUpdate {
         hash.digest()
     }
 
+    /// Returns the put that applies this update to a guess of the record, if there is one.
+    ///
+    /// An error is dropped, because it may be true only for the guess.
+    async fn prepare_from_guess<I: TimedItemStore>(
+        &self,
+        items: &I,
+        record: &Address,
+        quorum: QuorumOptions,
+        requested: Option<Expiry>,
+    ) -> Option<PreparedUpdate> {
+        // One peer confirms the guess and stores the write, so it stands for quorums of two.
+        let may_be_two = |count| matches!(count, 0 | 2 | Consistency::MAJORITY);
+        if self.replace || !may_be_two(quorum.r) || !may_be_two(quorum.w) {
+            return None;
+        }
+        self.prepare_from(items.guess_ordinary(record).await?, requested).ok()
+    }
+
+    /// Returns the put that applies this update to the result of a read.
+    fn prepare_from(&self, read: GetReply, requested: Option<Expiry>) -> Result<PreparedUpdate, RecordError> {
+        let found = Attributes::read_item(&read.versions, &read.token)?;
+        let keeps_expiry = requested.is_none() && found.is_some();
+        let expires_at = requested.unwrap_or_else(|| kept_expiry(found.as_ref().map(Attributes::expires_at)));
+        // This write replaces the tombstones, so it must pass their deletes on.
+        let mut current = found.unwrap_or_else(|| DeletedAttributes::of(&read.token).to_record());
+        current.purge(read.horizon);
+        let value = self.apply_to(&current)?;
+        Ok(PreparedUpdate { value, expires_at, keeps_expiry, mode: WriteMode::Patch, token: read.token })
+    }
+
     /// Returns the put that applies this update, reading the current attributes first if necessary.
     async fn prepare<I: TimedItemStore<Error: From<RecordError>>>(
         &self,
@@ -159,16 +214,7 @@ impl RecordUpdate {
             return Ok(without_read(self.apply_to(&Attributes::default())?, WriteMode::Replace));
         }
         match items.with_timeout(read_timeout(timeout, quorum.strictness)).get(quorum.get(record.clone())).await {
-            Ok(read) => {
-                let found = Attributes::read_item(&read.versions, &read.token)?;
-                let keeps_expiry = requested.is_none() && found.is_some();
-                let expires_at = requested.unwrap_or_else(|| kept_expiry(found.as_ref().map(Attributes::expires_at)));
-                // This write replaces the tombstones, so it must pass their deletes on.
-                let mut current = found.unwrap_or_else(|| DeletedAttributes::of(&read.token).to_record());
-                current.purge(read.horizon);
-                let value = self.apply_to(&current)?;
-                Ok(PreparedUpdate { value, expires_at, keeps_expiry, mode: WriteMode::Patch, token: read.token })
-            }
+            Ok(read) => Ok(self.prepare_from(read, requested)?),
             // The owners are unreachable. Fallback nodes store the change as a sibling, which a later read merges.
             Err(error) if I::is_unavailable(&error) && quorum.strictness == Strictness::Sloppy => {
                 let value = if requested.is_some() { self.encode_blind() } else { self.encode_blind_without_expiry() };
