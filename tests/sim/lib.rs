@@ -43,6 +43,7 @@
 //! | `bad_blocks`, `remedies` | Unreadable records, and an operator who obeys the stop check |
 //! | `healing`, `long_outages`, `write_offs` | Out nodes, their return at every stage, and their write-off |
 //! | `crash_points`, `removed_seed`, `restore_loop` | Crashes between writes, forged rejoins, repeated restores |
+//! | `offers` | The runs in which puts are offered, and the scenarios of the bugs in offers |
 //! | `workload` | Simulated clients and administrators |
 //! | `process`, `control`, `gossip`, `links` | The drivers of the shards, `Control` and the detector; connections |
 //! | [`checkers`] | The oracle and the other invariant checkers |
@@ -84,6 +85,7 @@ mod lost_votes;
 mod nemesis;
 mod network;
 mod node;
+mod offers;
 mod one_impaired_node;
 mod options;
 mod pauses;

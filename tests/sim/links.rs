@@ -94,6 +94,7 @@ pub(crate) fn send(
         return true;
     }
     disk_state::record_forward(sim, shard_id.node, to, parse_frame(&bytes));
+    crate::offers::record_sent(sim, shard_id.node, &parse_frame(&bytes));
     if sim.network.is_stream_full() {
         return false;
     }
@@ -131,7 +132,10 @@ pub(crate) fn send(
     }
     transmit(sim, &in_flight);
     if sim.options.nemesis.kinds.contains(&Fault::Replay)
-        && matches!(parse_frame(&in_flight.bytes).kind(), Some(Kind::Merge | Kind::Hint | Kind::Prepare | Kind::Accept))
+        && matches!(
+            parse_frame(&in_flight.bytes).kind(),
+            Some(Kind::Merge | Kind::Offer | Kind::Hint | Kind::Prepare | Kind::Accept)
+        )
     {
         sim.network.recorded.push(in_flight);
     }

@@ -152,6 +152,9 @@ fn apply_options(shard: &mut Shard, options: &SimOptions) {
     if let Some(shard_bug) = options.bug.and_then(SimBug::shard_bug) {
         shard.inject_bug(shard_bug);
     }
+    if !crate::offers::are_enabled(options) {
+        shard.disable_offers();
+    }
     // Simulated pages are short. The other seeds always read them from the disk.
     if options.seed % 2 == 1 {
         shard.cache_short_runs();

@@ -202,6 +202,14 @@ counters! {
         pub versions_max: u64 => max,
         /// The highest number of overwrites that replaced a concurrent one in any shard.
         pub concurrent_overwrites_max: u64 => max,
+        /// The highest number of offers of any shard that a peer accepted.
+        pub offers_accepted_max: u64 => max,
+        /// The same for the offers that both peers refused.
+        pub offers_refused_max: u64 => max,
+        /// The same for the offers that ended undecided.
+        pub offers_undecided_max: u64 => max,
+        /// The number of acknowledged record updates that started from a guess.
+        pub guessed_patches: u64,
     }
 }
 
@@ -290,6 +298,9 @@ counters! {
 impl SimStats {
     pub(crate) fn record_maximums(&mut self, counters: &quorate_shard::Counters) {
         self.concurrent_overwrites_max = self.concurrent_overwrites_max.max(counters.concurrent_overwrites);
+        self.offers_accepted_max = self.offers_accepted_max.max(counters.offers_accepted);
+        self.offers_refused_max = self.offers_refused_max.max(counters.offers_refused);
+        self.offers_undecided_max = self.offers_undecided_max.max(counters.offers_undecided);
         self.key_hints_delivered_max = self.key_hints_delivered_max.max(counters.key_hints_delivered);
         self.key_hints_dropped_max = self.key_hints_dropped_max.max(counters.key_hints_dropped);
         self.files_written_max = self.files_written_max.max(counters.chunk_files_written);

@@ -120,6 +120,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             InjectedBug::UnlinkBeforeFsync | InjectedBug::MergeBeforeStaging | InjectedBug::NoChecksAfterStaging,
         ) => file_scenario(options, bug),
         _ if crate::one_impaired_node::BUGS.contains(&bug) => crate::one_impaired_node::expose(options, bug),
+        _ if crate::offers::BUGS.contains(&bug) => crate::offers::expose(options, bug),
         _ if crate::healing::BUGS.contains(&bug) => crate::healing::expose(options, bug),
         _ if backups::options::BUGS.contains(&bug) => backups::options::expose(options, bug),
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),

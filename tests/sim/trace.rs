@@ -7,7 +7,9 @@ use quorate_protocol::replica::{ItemKey, KeyKind, Mutation};
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::Strictness;
 use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Failure, Frame, Kind, MergeRequest, PrepareRequest, ReadRequest, Vote, decode_control};
+use quorate_protocol::wire::{
+    Failure, Frame, Kind, MergeRequest, OfferRequest, PrepareRequest, ReadRequest, Vote, decode_control,
+};
 
 use crate::workload::sessions::OperationKind;
 
@@ -55,6 +57,9 @@ pub(crate) fn format_frame(frame: &Frame) -> String {
     let body = frame.body.clone();
     let description = match kind {
         Kind::Merge | Kind::Accept => MergeRequest::decode(body).ok().and_then(|MergeRequest { address, record }| {
+            Some(format!("{address:?} {}", format_item(&Siblings::decode(&record).ok()?)))
+        }),
+        Kind::Offer => OfferRequest::decode(body).ok().and_then(|OfferRequest { address, record, .. }| {
             Some(format!("{address:?} {}", format_item(&Siblings::decode(&record).ok()?)))
         }),
         Kind::Prepare => {

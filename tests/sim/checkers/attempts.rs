@@ -25,7 +25,10 @@ pub(super) fn check_new_version(
     let Some(sent) = write.find_unique(version) else { return Ok(()) };
     let is_overwrite = sent.mode.reads_first() || version.policy(item.initial_policy) == ConflictPolicy::LastWriterWins;
     let needs_answers = sim.write_quorum().min(sim.options.r.into()) > 1;
-    let result = if is_overwrite && needs_answers && sim.nodes[usize::from(node_idx)].last_response_at < sent.sent_at {
+    // A peer that stores an offer is the second node itself.
+    let is_answered = sim.oracle.offerers.get(&version.dot).is_some_and(|offerer| *offerer != sim.identity(node_idx))
+        || sim.nodes[usize::from(node_idx)].last_response_at >= sent.sent_at;
+    let result = if is_overwrite && needs_answers && !is_answered {
         Err("no other node has answered its pre-read".to_owned())
     } else if version.origin.write_id.restore_start().is_some() {
         check_restore(sim, item, version, after)

@@ -96,6 +96,8 @@ pub(crate) struct Oracle {
     pub(crate) newest: Vec<Dot>,
     /// The write that the last dot in `newest` belongs to.
     pub(crate) newest_write: Option<WriteId>,
+    /// The node that has issued each offered dot. Any other dot is issued by the node that first stores it.
+    pub(crate) offerers: BTreeMap<Dot, u16>,
     /// The sloppy puts that nodes have forwarded, as `(write, sender, receiver)`.
     pub(crate) sloppy_forwards: BTreeSet<(WriteId, u16, u16)>,
     /// The number of replicas that must acknowledge a write to guarantee that a retry is recognized as a duplicate.
@@ -520,7 +522,8 @@ impl Oracle {
             );
             return Err(siblings_violation(&message));
         };
-        if !write.coordinators.contains(&node_idx) {
+        let coordinator = self.offerers.get(&version.dot).copied().unwrap_or(node_idx);
+        if !write.coordinators.contains(&coordinator) {
             let message = format!(
                 "{node} stored {:?} with the new dot {} for write {}, which {node} was never asked to coordinate; \
                  a replicated write must keep its dot",
@@ -549,7 +552,7 @@ impl Oracle {
             // An attempt that was in flight before the acknowledgment is not a late retry. It races with all writes up
             // to that point and may win.
             let (coordinator_count, write_count) = write.acked_after;
-            let raced = if write.coordinators.iter().take(coordinator_count).any(|node| *node == node_idx) {
+            let raced = if write.coordinators.iter().take(coordinator_count).any(|node| *node == coordinator) {
                 write_count
             } else {
                 0

@@ -44,7 +44,7 @@ const REBUILD_ROUND_TRIPS_MAX: u64 = 50;
 const SMALL_STEPS: &[Step] = &[Step::PutWithoutContext, Step::Get, Step::PutWithContext, Step::CasCreate];
 /// The requests that are timed, each with the number of round trips to the nearest other site that it may take.
 const ROUND_TRIPS: [(Step, u64); 9] = [
-    (Step::PutWithoutContext, 2),
+    (Step::PutWithoutContext, 1),
     (Step::Get, 1),
     (Step::PutWithContext, 1),
     (Step::GetR1, 0),

@@ -460,6 +460,10 @@ fn first_seeds_cover_each_feature() {
     reached("timeouts", count(&|report| report.stats.timeouts > 10));
     reached("siblings", count(&|report| report.stats.versions_max > 3));
     reached("concurrent overwrites", count(&|report| report.stats.concurrent_overwrites_max > 2));
+    reached("accepted offers", count(&|report| report.stats.offers_accepted_max > 5));
+    reached("refused offers", count(&|report| report.stats.offers_refused_max > 0));
+    reached("undecided offers", count(&|report| report.stats.offers_undecided_max > 0));
+    assert!(total(&reports).guessed_patches > 0, "no record update of a guess was acknowledged");
     reached("table changes", count(&|report| report.stats.tables > 3));
     reached("several sites", count(&|report| report.stats.sites.bytes > 0));
     reached("large clusters", count(&|report| report.options.nodes > 10));
@@ -577,6 +581,7 @@ fn data_models_keep_their_guarantees_and_cover_each_feature() {
     let stats = total(&reports);
     assert!(stats.model_calls.iter().all(|calls| *calls > 50), "{stats:?}");
     assert!(stats.patches > 100 && stats.model_client_crashes > 10 && stats.feed.lock_wakeups > 50, "{stats:?}");
+    assert!(stats.guessed_patches > 10, "{stats:?}");
     assert!(stats.model_histories_cut_short * 4 < stats.model_histories, "{stats:?}");
     assert!(stats.excuses.iter().sum::<u64>() * 10 < stats.model_histories, "{stats:?}");
 }

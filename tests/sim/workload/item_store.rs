@@ -177,6 +177,8 @@ pub(super) struct StoreState {
     rng: SimRng,
     /// The format levels that the store's process knows.
     pub(super) formats: ClusterFormats,
+    /// Whether the store's record updates start from guesses.
+    pub(super) guesses_records: bool,
     /// The order of listings, if the store's tasks list tables.
     pub(super) scan_order: Option<ScanOrder>,
     /// The properties of the cluster, if the store's tasks watch tables.
@@ -223,6 +225,7 @@ impl SimItemStore {
             wall_time: WallTime::default(),
             rng: SimRng::new(seed, "names"),
             formats: ClusterFormats::default(),
+            guesses_records: false,
             scan_order: None,
             feed_cluster: None,
             write_time_max: Duration::ZERO,
@@ -452,6 +455,13 @@ impl TimedItemStore for SimItemStore {
             ItemResponse::Put(reply) => Ok(reply),
             other => Err(other.into_error()),
         }
+    }
+
+    async fn guess_ordinary(&self, address: &Address) -> Option<GetReply> {
+        if !self.state().guesses_records {
+            return None;
+        }
+        self.guess(address).await
     }
 
     fn failure_code(error: &RequestFailed) -> Option<FailureCode> {

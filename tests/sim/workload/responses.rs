@@ -88,7 +88,7 @@ fn handle_get_reply(sim: &mut SimCluster, id: u64, reply: GetReply) {
 
 fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
-    let OperationKind::Put { item, mode, write_id, checksum, .. } = operation.kind else { return };
+    let OperationKind::Put { item, mode, write_id, checksum, ref token, .. } = operation.kind else { return };
     requests::retry_late(sim, id, &operation);
     requests::plan_follow_ups(sim, &operation, item);
     // A patch is identified by its write ID alone, so the reply may name an attempt with another value.
@@ -97,6 +97,7 @@ fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
         .filter(|version| mode == WriteMode::Patch && version.write_id == write_id);
     let checksum = attempt.map_or(checksum, |attempt| attempt.checksum);
     sim.stats.patches += u64::from(mode == WriteMode::Patch);
+    sim.stats.guessed_patches += u64::from(requests::decode_token(sim, item, token).is_guess);
     sim.stats.restores += u64::from(write_id.restore_start().is_some());
     if mode == WriteMode::Touch {
         sim.stats.touches += 1;
@@ -237,6 +238,7 @@ fn retry(sim: &mut SimCluster, id: u64, failure: &Failure) {
     let session = &sim.workload.sessions[operation.session];
     let attempts_max = if session.kind == SessionKind::Gateway { 1 } else { sim.options.load.attempts_max };
     let max_attempts = match &operation.kind {
+        OperationKind::Put { item, token, .. } if requests::decode_token(sim, *item, token).is_guess => 1,
         OperationKind::Put { .. } => session.http.map_or(attempts_max, |client| client.attempts(attempts_max)),
         OperationKind::Get { .. } | OperationKind::Scan { .. } | OperationKind::Range { .. } => 1,
     };

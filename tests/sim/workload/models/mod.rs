@@ -320,11 +320,14 @@ impl ModelWorkload {
         let skew = if sim.phase == RunPhase::Load { sim.options.nemesis.clock_skew_ms_max } else { 0 };
         let http = sim.options.load.http.as_ref().map(|options| HttpClient::new(options, &mut self.rng));
         let timeout = Duration::from_millis(sim.options.load.models.attempt_timeout_ms);
+        let store = SimItemStore::new(self.rng.next_u64());
+        // Only gateways guess in production. Native clients send their puts to any node, which adds more races.
+        store.state().guesses_records = crate::offers::are_enabled(&sim.options);
         Client {
             http: http.map(|client| HttpSender::new(client, timeout)),
             gateway: None,
             key,
-            store: SimItemStore::new(self.rng.next_u64()),
+            store,
             call: None,
             tasks: Vec::new(),
             clock_offset: self.rng.between(0, skew).cast_signed() - (skew / 2).cast_signed(),

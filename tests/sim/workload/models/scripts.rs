@@ -30,6 +30,8 @@ pub enum RecordScript {
     LateTouch,
     /// The first attempt of a put with a `UUIDv7` arrives after deletes have evicted the receipt of its retry.
     LateUuid,
+    /// An attribute is set and then removed. The removal changes nothing if it is applied to an outdated copy.
+    RemovalAfterUpdate,
     /// A record that is about to expire is updated, and then touched even if the update has failed.
     TouchAfterUpdate,
     /// Two concurrent updates leave siblings, and the record is touched after one of them has expired.
@@ -44,6 +46,7 @@ impl Application {
             RecordScript::DeleteWithOldContext => self.delete_with_old_context().await,
             RecordScript::LateTouch => self.send_late_touch().await,
             RecordScript::LateUuid => self.send_late_uuid().await,
+            RecordScript::RemovalAfterUpdate => self.remove_after_update().await,
             RecordScript::TouchAfterUpdate => self.touch_after_update().await,
             RecordScript::TouchAfterExpiry => self.touch_after_expiry().await,
         }
@@ -92,6 +95,14 @@ impl Application {
         }
         self.end(call);
         self.deliver_first_attempt(put).await
+    }
+
+    async fn remove_after_update(&mut self) -> Result<(), RequestFailed> {
+        for value in [Some(self.key.call_count()), None] {
+            self.write_until(Action::Patch([(0, value)].into()), None).await?;
+            self.pause().await;
+        }
+        self.read_record().await.map(drop)
     }
 
     async fn touch_after_update(&mut self) -> Result<(), RequestFailed> {
