@@ -39,7 +39,10 @@ fn file_hashes(directory: &Path) -> std::io::Result<Vec<u64>> {
     for partition in list(directory)?.iter().filter(|path| path.is_dir()) {
         for subdirectory in list(partition)? {
             for file in list(&subdirectory)? {
-                hashes.push(xxh3_64(&fs::read(file)?));
+                // The first chunk of a put through S3 has a trailer.
+                let mut contents = fs::read(file)?;
+                contents.truncate(MIB);
+                hashes.push(xxh3_64(&contents));
             }
         }
     }

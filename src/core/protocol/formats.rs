@@ -107,7 +107,7 @@ pub enum GatedFix {
     WrittenOffLogs,
     /// One write of an object's head removes many versions.
     BatchedRemovals,
-    /// A new object takes its extent from a reservation, instead of writing an upload record.
+    /// A new object takes its extent from a shared upload, instead of writing an upload record of its own.
     ReservedExtents,
     /// A coordinator offers a put to the other owners, instead of reading from them first.
     OfferedPuts,
@@ -148,7 +148,7 @@ impl GatedFix {
             Self::MetricsGrant => "metrics can be granted without any data",
             Self::WrittenOffLogs => "a watch does not wait for a node that is written off",
             Self::BatchedRemovals => "many versions of an object are deleted together",
-            Self::ReservedExtents => "a small object is stored in fewer rounds",
+            Self::ReservedExtents => "an object of up to 16 MiB is stored in fewer rounds",
             Self::OfferedPuts => "a put takes one round",
             Self::GuessedEntries => "a write to a table with an index takes one round less",
         }

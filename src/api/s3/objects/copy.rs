@@ -132,7 +132,8 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let mut copied_etag = String::new();
     let digest = || hasher.finish(&expected).inspect(|digest| copied_etag.clone_from(&digest.etag));
     let early = EarlyResponse { is_slow, begin };
-    let stored = match request.objects().put_announcing(target, &condition, labels, body, digest, early).await {
+    let objects = request.objects().with_body_size(size);
+    let stored = match objects.put_announcing(target, &condition, labels, body, digest, early).await {
         Err(ObjectError::ConditionFailed(_)) if is_guarded => Err(ObjectError::Contended),
         other => other,
     };

@@ -77,11 +77,13 @@ async fn store(request: &S3Request) -> S3Result<HeaderMap> {
     let hasher =
         BodyHasher::with_algorithms(&expected, expected.algorithm().or(parse_algorithm(&request.headers)?).as_slice());
     acl::check_new_object(request).await?;
-    let space = UploadSpace::for_object(request, &labels, declared_size(request)).await?;
+    let size = declared_size(request);
+    let space = UploadSpace::for_object(request, &labels, size).await?;
     let body = hasher.wrap(space.wrap(request.take_body()));
     let mut sent_etag = String::new();
     let digest = || hasher.finish(&expected).inspect(|digest| sent_etag.clone_from(&digest.etag));
-    let stored = request.objects().put(request.path(), &condition, labels, body, digest).await.map_err(to_s3_error)?;
+    let objects = request.objects().with_body_size(size);
+    let stored = objects.put(request.path(), &condition, labels, body, digest).await.map_err(to_s3_error)?;
     if stored.etag != sent_etag {
         return Err(s3_error!(
             InvalidRequest,

@@ -14,6 +14,8 @@ pub const VALUE_BYTES_MAX_DEFAULT: usize = 1024 * 1024;
 pub const VALUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The size in bytes up to which the tables of the DynamoDB API accept a value, whatever the configured limit is.
 pub const DYNAMODB_VALUE_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The maximum size of an object's chunk: 1 MiB of data, and a trailer with the object's name of up to 1 KiB.
+pub const CHUNK_VALUE_BYTES_MAX: usize = VALUE_BYTES_MAX_DEFAULT + 2 * 1024;
 /// The maximum number of siblings that client puts may accumulate in one item.
 pub const VERSIONS_MAX: usize = 64;
 /// The maximum total value size in bytes that client puts may accumulate in one item.

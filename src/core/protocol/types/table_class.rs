@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::limits::{DYNAMODB_VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
+use super::limits::{CHUNK_VALUE_BYTES_MAX, DYNAMODB_VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
 
 /// The table that stores the creation time of every bucket. It is ordered, so that a listing reads one range per stripe
 /// however many partitions there are.
@@ -109,6 +109,7 @@ impl TableClass {
         configured.max(match self.owner {
             TableOwner::Application => 0,
             TableOwner::DynamoDb => DYNAMODB_VALUE_BYTES_MAX,
+            TableOwner::ObjectStore if self.holds_chunks() => CHUNK_VALUE_BYTES_MAX,
             TableOwner::ObjectStore | TableOwner::Node | TableOwner::Unknown => VALUE_BYTES_MAX_DEFAULT,
         })
     }

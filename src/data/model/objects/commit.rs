@@ -10,6 +10,9 @@
 //! Steps 1 and 2 may overlap the last writes of the content. They must not start before the whole body has arrived: a
 //! put that finishes after step 1 supersedes this one, and the grace period of the old chunks starts in step 2.
 //!
+//! A put under a [shared upload](super::shared_uploads) is the exception: its step 1 precedes the body. It is not
+//! superseded by a change since that read, and checks the shared upload's record only for later revisions.
+//!
 //! No write can thus come between a condition and its change. [Object GC](super::gc_record) relies on this order.
 //! The write of step 3 also [recognizes other attempts](super::invocation) of the request.
 //!
@@ -20,11 +23,12 @@ use std::future::ready;
 
 use futures_util::future::{OptionFuture, join, join3};
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::{Expiry, Hlc, Instant, WallTime};
+use quorate_protocol::types::{Address, Expiry, Hlc, Instant, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
 
-use super::buckets::BucketRecord;
+use super::buckets::config::BucketGeneration;
+use super::buckets::{BucketRecord, UNMARKED_PERIOD};
 use super::error::ObjectError;
 use super::extent::Extent;
 use super::gc_record::{GcCause, GcRecord, VersionSearch};
@@ -101,6 +105,15 @@ pub(super) struct Original {
     pub(super) id: Option<VersionId>,
 }
 
+/// The facts on which the commit of a put under a shared upload relies.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SharedBasis<'a> {
+    /// The address of the shared upload's record.
+    pub(super) record: &'a Address,
+    /// The revision that the head had before the put sent its first chunk.
+    pub(super) revision: Revision,
+}
+
 /// A requested change of an object, and what its attempts have learned.
 pub(super) struct Commit<'a> {
     path: ObjectPath<'a>,
@@ -116,6 +129,9 @@ pub(super) struct Commit<'a> {
     record_read_at: Instant,
     /// Whether the bucket had an unmarked record after the head existed. A delete of the bucket then finds the head.
     has_confirmed_bucket: bool,
+    shared: Option<SharedBasis<'a>>,
+    /// The start of the latest read by a put under a shared upload, if it has found the bucket's record unmarked.
+    unmarked_at: Option<Instant>,
     is_versioned: bool,
 }
 
@@ -147,6 +163,8 @@ impl<'a> Commit<'a> {
             record: None,
             record_read_at,
             has_confirmed_bucket: false,
+            shared: None,
+            unmarked_at: None,
             is_versioned,
         }
     }
@@ -155,6 +173,36 @@ impl<'a> Commit<'a> {
     pub(super) fn with_record(mut self, record: BucketRecord) -> Self {
         self.learn(record);
         self
+    }
+
+    /// States that a shared upload covers the new manifest's extent, if `shared` is given.
+    pub(super) const fn with_shared(mut self, shared: Option<SharedBasis<'a>>) -> Self {
+        self.shared = shared;
+        self
+    }
+
+    /// Fails a put under a shared upload whose bucket was deleted, as that delete would have aborted its own upload.
+    fn check_bucket<E: std::error::Error>(
+        &mut self,
+        found: Option<(BucketRecord, BucketGeneration)>,
+    ) -> Result<(), ObjectError<E>> {
+        if self.shared.is_none() {
+            return Ok(());
+        }
+        let (record, generation) = found.ok_or(ObjectError::NoSuchUpload)?;
+        if self.new.and_then(|new| new.generation) != Some(generation) {
+            return Err(ObjectError::NoSuchUpload);
+        }
+        self.unmarked_at = (!record.is_marked).then_some(self.record_read_at);
+        Ok(())
+    }
+
+    /// Returns the record with which the caller must keep the bucket, unless every delete finds the head of `now`.
+    fn unconfirmed_bucket(&self, now: Instant) -> Option<BucketRecord> {
+        if self.has_confirmed_bucket || self.unmarked_at.is_some_and(|read_at| now.since(read_at) <= UNMARKED_PERIOD) {
+            return None;
+        }
+        self.record
     }
 
     fn learn(&mut self, record: BucketRecord) {
@@ -313,7 +361,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             _ => None,
         };
-        Ok(Committed { outcome, version, unconfirmed_bucket: commit.record.filter(|_| !commit.has_confirmed_bucket) })
+        Ok(Committed { outcome, version, unconfirmed_bucket: commit.unconfirmed_bucket(self.items.instant()) })
     }
 
     async fn try_commit(
@@ -333,17 +381,24 @@ impl<I: RegisterStore> ObjectStore<I> {
         } else {
             known
         };
+        let mut precedes_body = known.is_some() && commit.shared.is_some();
         let first_steps = async {
-            let found = match known {
+            let mut found = match known {
                 Some(found) => found,
                 None => self.read(manifest_address(commit.path)).await?,
             };
+            if has_bug(VersionBug::HeadReadOverlapsChunk)
+                && let Some(shared) = &mut commit.shared
+            {
+                found = self.read(manifest_address(commit.path)).await?;
+                shared.revision = revision_of(&found)?;
+            }
             let outcome = self.prepare_commit(commit, &found, write_time(&found)).await?;
             Ok::<_, StoreError<I>>((found, outcome))
         };
         let (stored, prepared) = join(content, first_steps).await;
         let (mut found, mut outcome) = stored.and(prepared)?;
-        let first_seen = write_time(&found);
+        let mut first_seen = write_time(&found);
         for _ in 0..CAS_ATTEMPTS_MAX {
             if commit.is_versioned {
                 return Box::pin(self.commit_version(target, commit, found)).await;
@@ -356,6 +411,9 @@ impl<I: RegisterStore> ObjectStore<I> {
                 Some(TargetWrite::ConditionFailed(current)) => found = current,
                 Some(decided) => return commit.condition.outcome(&decided, commit),
                 None => commit.is_versioned = true,
+            }
+            if std::mem::take(&mut precedes_body) {
+                first_seen = write_time(&found);
             }
             outcome = self.prepare_commit(commit, &found, first_seen).await?;
         }
@@ -379,6 +437,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         commit.has_confirmed_bucket = false;
         if commit.is_versioned {
+            if commit.shared.is_some() {
+                commit.record_read_at = self.items.instant();
+                commit.check_bucket(self.bucket_record(path.bucket).await?)?;
+            }
             return Ok(None);
         }
         self.check_not_deleted(commit, found, &head).await?;
@@ -399,11 +461,13 @@ impl<I: RegisterStore> ObjectStore<I> {
         let release = head.manifest().map(|old| self.release_chunks(path, old, VersionId::NULL));
         commit.record_read_at = self.items.instant();
         let (checked, released, record) =
-            join3(self.check_upload(commit), OptionFuture::from(release), self.bucket_record(path.bucket)).await;
+            join3(self.check_upload(commit, found), OptionFuture::from(release), self.bucket_record(path.bucket)).await;
         checked?;
         released.transpose()?;
         let is_absent = new.is_none() && !exists;
-        match record? {
+        let record = record?;
+        commit.check_bucket(record)?;
+        match record {
             Some(_) if has_bug(VersionBug::IgnoreBucketFlag) => {}
             Some((record, _)) => {
                 commit.learn(record);
@@ -440,13 +504,13 @@ impl<I: RegisterStore> ObjectStore<I> {
                 self.check_not_deleted(commit, &found, &head).await?;
                 // A completion whose version is in a row is a repeat, even if its condition no longer holds.
                 if let Err(failed) = condition.check(path, head.manifest()) {
-                    return self.check_upload(commit).await.and(Err(failed));
+                    return self.check_upload(commit, &found).await.and(Err(failed));
                 }
                 if commit.reserved_id.is_some_and(|id| !head.admits_reserved(id, condition)) {
                     return Err(ObjectError::Contended);
                 }
             }
-            let (checked, settled) = join(self.check_upload(commit), self.settle(path, &head, revision)).await;
+            let (checked, settled) = join(self.check_upload(commit, &found), self.settle(path, &head, revision)).await;
             checked?;
             if !settled? {
                 found = self.read(address.clone()).await?;
@@ -509,10 +573,18 @@ impl<I: RegisterStore> ObjectStore<I> {
         if is_deleted { Err(ObjectError::ConditionFailed(commit.condition.clone())) } else { Ok(()) }
     }
 
-    /// Fails with `NoSuchUpload` if the new manifest has chunks, and their upload record no longer exists.
-    async fn check_upload(&self, commit: &Commit<'_>) -> Result<(), StoreError<I>> {
+    /// Fails with `NoSuchUpload` if the new manifest has chunks, and their upload record no longer exists. `found`
+    /// is the head that the commit is about to replace.
+    async fn check_upload(&self, commit: &Commit<'_>, found: &GetReply) -> Result<(), StoreError<I>> {
         let Some(upload) = commit.new.and_then(Manifest::upload) else { return Ok(()) };
-        let record = self.read(upload_address(commit.path, upload)).await?;
+        let address = match commit.shared {
+            Some(_) if has_bug(VersionBug::RetryWithoutSharedUpload) => return Ok(()),
+            // Object GC learns of the extent from its first chunk, so any fence follows this revision.
+            Some(shared) if found.revision() == Some(shared.revision) => return Ok(()),
+            Some(shared) => shared.record.clone(),
+            None => upload_address(commit.path, upload),
+        };
+        let record = self.read(address).await?;
         if record.versions.is_empty() { Err(ObjectError::NoSuchUpload) } else { Ok(()) }
     }
 

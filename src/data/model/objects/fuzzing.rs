@@ -11,6 +11,7 @@ use super::extent::slices;
 use super::gc_record::{GcGracePeriods, GcRecord};
 use super::listing::ListedEntry as _;
 use super::manifest::PartList;
+use super::shared_uploads::trailer;
 use super::upload::{PartRecord, Upload, is_upload_key, parse_part_key};
 use super::versions::head::Head;
 use super::versions::rows::{decode_row, parse_row_key};
@@ -53,6 +54,7 @@ pub fn decode_item(sort: &Bytes, found: &GetReply) {
     if let Ok(Some(upload)) = Upload::of(found) {
         assert_eq!(record::decode("upload record", &upload.encode(), usize::MAX), Ok(upload));
     }
+    drop(trailer::split(value, 0));
     decode_part_list(value);
 }
 

@@ -24,7 +24,7 @@ use crate::registers::RegisterStore;
 
 /// The number of GC records that a pass processes concurrently. Each takes several round trips, so a bucket of small
 /// objects would otherwise free its space much more slowly than clients delete it.
-const RECORD_CONCURRENCY: usize = 8;
+pub(super) const RECORD_CONCURRENCY: usize = 8;
 
 /// The work done by one object garbage collection pass over a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -50,7 +50,7 @@ pub struct GcCursor {
 }
 
 /// The collector's decision about a GC record that is due.
-enum GcAction {
+pub(super) enum GcAction {
     /// Delete the upload's chunks and the GC record.
     Collect,
     /// Keep the chunks, and delete the GC record.
@@ -146,7 +146,21 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.put_item(address, mode, gc_record.encode(), Bytes::new()).await
     }
 
-    /// Abandons an upload that has been idle for its grace period. Returns whether the upload was abandoned.
+    /// Writes the GC record that abandons an upload.
+    pub(super) async fn schedule_abandoned(&self, bucket: &BucketName, upload: &Upload) -> Result<(), StoreError<I>> {
+        let gc_record = GcRecord {
+            name: upload.name.clone(),
+            upload: upload.id,
+            versions: VersionSearch::Since(upload.version_floor),
+            cause: if upload.is_shared() { GcCause::AbandonedShared } else { GcCause::Abandoned },
+            chunks: upload.reserved,
+            multipart: upload.multipart.is_some(),
+            created: self.items.start_time().as_millis(),
+        };
+        self.schedule_gc(bucket, &gc_record, gc_record.first_due(&self.grace)).await
+    }
+
+    /// Abandons an upload that has been idle for its grace period. Returns whether that has aborted a client's upload.
     async fn abandon_if_idle(
         &self,
         bucket: &BucketName,
@@ -159,6 +173,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         let grace = if upload.multipart.is_some() { idle_multipart_ms } else { idle_writer_ms };
         if idle < grace {
             return Ok(false);
+        }
+        if upload.is_shared() {
+            // Every restart of a node leaves some, usually without an unfinished put.
+            return self.abandon_shared(bucket, &upload, address, found).await.map(|()| false);
         }
         self.abandon(bucket, &upload, address, found).await?;
         Ok(true)
@@ -181,6 +199,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             (Some(until), _) if until > self.items.expiry_time() => GcAction::Wait(until),
             (_, GcCause::Replaced) => self.decide_replaced(bucket, gc_record).await?,
             (_, GcCause::Abandoned) => self.decide_abandoned(bucket, gc_record).await?,
+            (_, GcCause::AbandonedShared) => self.decide_shared(bucket, gc_record).await?,
         };
         let collected = match action {
             GcAction::Collect => self.delete_upload_data(bucket, gc_record).await?,
@@ -312,7 +331,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// If more chunks can still arrive, keeps the metadata and schedules another check.
     async fn delete_upload_data(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<u64, StoreError<I>> {
         let upload = gc_record.upload;
-        let settled_at = WallTime::from_millis(gc_record.created.saturating_add(self.grace.in_flight_ms));
+        let settled_at = gc_record.last_due(&self.grace);
         let is_settled = gc_record.cause == GcCause::Replaced || settled_at <= self.items.expiry_time();
         let mut chunks = self.delete_extent(upload, gc_record.chunks).await?;
         let parts = if gc_record.multipart { self.part_attempts(upload).await? } else { Vec::new() };

@@ -26,6 +26,8 @@
 //! In a [versioned](super::Versioning) object, "the manifest" is that of any version, and only a delete by ID replaces
 //! one. The collector bumps the revision of the head, because every change of a version is a write of the head.
 //!
+//! A put under a shared upload has no upload record of its own. `shared_uploads` explains why the same fence stops it.
+//!
 //! Clocks only decide how long downloads and idle uploads may take.
 //!
 //! # Limitations
@@ -86,6 +88,8 @@ pub enum GcCause {
     /// The upload was aborted, or its writer has been inactive for too long. A completed multipart upload has this
     /// cause too, for the parts that it has omitted.
     Abandoned,
+    /// The writer of a shared upload has not released it. The record has no name, and its `chunks` count the extents.
+    AbandonedShared,
 }
 
 /// The versions among which object GC looks for a reference to an upload. An object can have millions.
@@ -122,9 +126,16 @@ impl GcRecord {
     #[must_use]
     pub const fn first_due(&self, grace: &GcGracePeriods) -> WallTime {
         WallTime::from_millis(self.created.saturating_add(match self.cause {
-            GcCause::Abandoned if grace.in_flight_ms < grace.readers_ms => grace.in_flight_ms,
-            GcCause::Replaced | GcCause::Abandoned => grace.readers_ms,
+            GcCause::Abandoned | GcCause::AbandonedShared if grace.in_flight_ms < grace.readers_ms => {
+                grace.in_flight_ms
+            }
+            GcCause::Replaced | GcCause::Abandoned | GcCause::AbandonedShared => grace.readers_ms,
         }))
+    }
+
+    /// Returns the time after which no more chunks of an abandoned upload arrive.
+    pub(super) const fn last_due(&self, grace: &GcGracePeriods) -> WallTime {
+        WallTime::from_millis(self.created.saturating_add(grace.in_flight_ms))
     }
 
     pub(super) fn encode(&self) -> Bytes {

@@ -139,7 +139,8 @@ impl<S: SpawningStore + ScanStore> ObjectJobs<S> {
         self.runner.schedule().insert(JobSpec { version: now.as_nanos(), ..job }, now);
     }
 
-    /// Spawns workers for the jobs that are due. Returns the [ages](crate::jobs::Schedule::success_ages) of the kinds.
+    /// Spawns workers for the jobs that are due, and releases this node's shared uploads that have ended. Returns the
+    /// [ages](crate::jobs::Schedule::success_ages) of the kinds.
     #[must_use]
     pub fn run_round(&self) -> BTreeMap<&'static str, Duration> {
         let now = self.cx.objects.items.instant();
@@ -147,6 +148,8 @@ impl<S: SpawningStore + ScanStore> ObjectJobs<S> {
         let wanted = quotas.iter().filter_map(|bucket| self.cx.job(&QUOTA, bucket, Task::Measure(None))).collect();
         self.runner.schedule().replace(|key| *key.kind == QUOTA, wanted, now);
         self.runner.spawn_workers(&self.cx);
+        let objects = self.cx.objects.clone();
+        self.cx.objects.items.spawn(async move { objects.release_shared_uploads().await });
         self.runner.schedule().success_ages(now)
     }
 }

@@ -85,6 +85,7 @@ mod tests {
             ("quorate.objects.cas", "photos/", "cat", false),
             ("quorate.objects.cas", "photos", "cat\0sixteen byte ID.", false),
             ("quorate.objects.cas", "photos", "\0cat\0sixteen byte ID.", true),
+            ("quorate.objects.cas", "photos", "\0\0sixteen byte ID.", true),
             ("quorate.objects.cas", "photos", "\0\0cat\0sixteen byte ID.", false),
             ("quorate.objects.cas", "photos", "\0cat\0short ID", false),
         ] {

@@ -14,7 +14,8 @@ use super::manifest::{Manifest, ManifestContent, PartList};
 use super::names::BucketName;
 use super::store::{ObjectStore, StoreError, successor, with_sort_key};
 use super::upload::{
-    Upload, first_manifest_address, is_upload_key, parse_part_key, part_list_address, parts_table_address,
+    Upload, first_manifest_address, is_shared_upload_key, is_upload_key, parse_part_key, part_list_address,
+    parts_table_address,
 };
 use super::versions::VersionId;
 use super::versions::head::Head;
@@ -68,6 +69,7 @@ impl AffectedObjects {
     #[must_use]
     pub fn get(&self, address: &Address) -> Option<AffectedObject> {
         match address.table().as_str() {
+            OBJECTS_TABLE if is_shared_upload_key(address.sort()) => None,
             OBJECTS_TABLE | VERSIONS_TABLE => Some(AffectedObject::at(address)),
             _ => self.by_id.get(&id_of(address)?)?.clone(),
         }

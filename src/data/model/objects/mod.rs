@@ -6,6 +6,7 @@
 //!   quorate.bucket-config.cas    all           bucket             public access, CORS rules, lifecycle rules
 //!   quorate.objects.cas          bucket        name               head, with the manifest: size, ETag, labels, content
 //!                                bucket        00 name 00 upload  an upload in progress
+//!                                bucket        00 00 upload       a shared upload, which covers many puts
 //!   quorate.object-versions.cas  bucket        name 00 ID         a noncurrent version
 //!   quorate.object-parts.cas     upload        part extent        an uploaded part
 //!                                upload        0 hash             the list of parts in the completed object
@@ -52,6 +53,7 @@ mod read;
 mod read_lease;
 mod record;
 mod restore;
+mod shared_uploads;
 mod store;
 mod tags;
 mod upload;
@@ -84,6 +86,7 @@ pub use names::{BucketName, NameError, ObjectName, ObjectPath};
 pub use read::{Object, ObjectInfo, manifest_address, object_at};
 pub use record::FormatError;
 pub use restore::ObjectSnapshot;
+pub(crate) use shared_uploads::SharedUploads;
 pub use store::ObjectStore;
 pub use tags::{TagError, validate_tag};
 pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, first_manifest_address};

@@ -25,7 +25,7 @@ use super::chunking::{ByteSource, Chunker};
 use super::commit::{Commit, Committed, ObjectCondition, Original};
 use super::error::ObjectError;
 use super::extent::{Extent, OBJECT_BYTES_MAX};
-use super::gc_record::{GcCause, GcRecord, VersionSearch};
+use super::gc_record::VersionSearch;
 use super::manifest::{Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX, PartList};
 use super::names::{BucketName, ObjectPath};
 use super::read::{ObjectInfo, manifest_address};
@@ -145,7 +145,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             |reserved, touched| PartRecord { reserved, touched, completed: None, checksums: BTreeMap::new() }.encode();
         let address = part_address(upload.id, number, extent);
         self.create_register(address.clone(), record(PART_RESERVED_CHUNKS, now)).await?;
-        let mut lease = UploadLease { address, extent, reserved: PART_RESERVED_CHUNKS, touched: now };
+        let mut lease = UploadLease { address, extent, reserved: PART_RESERVED_CHUNKS, touched: now, trailer: None };
         let upload_record = upload_address(path, upload.id);
         let stored = async {
             let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
@@ -346,16 +346,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         address: Address,
         condition: Condition,
     ) -> Result<(), StoreError<I>> {
-        let gc_record = GcRecord {
-            name: upload.name.clone(),
-            upload: upload.id,
-            versions: VersionSearch::Since(upload.version_floor),
-            cause: GcCause::Abandoned,
-            chunks: upload.reserved,
-            multipart: upload.multipart.is_some(),
-            created: self.items.start_time().as_millis(),
-        };
-        self.schedule_gc(bucket, &gc_record, gc_record.first_due(&self.grace)).await?;
+        self.schedule_abandoned(bucket, upload).await?;
         self.write_if(address, condition, Change::Delete).await.map(drop)
     }
 

@@ -20,6 +20,7 @@ use super::manifest::{Manifest, ManifestContent, ObjectLabels, PartList};
 use super::names::{BucketName, ObjectName, ObjectPath};
 use super::read_lease::CHECKS_PER_GRACE_PERIOD;
 use super::restore::ObjectSnapshot;
+use super::shared_uploads::trailer;
 use super::store::{ObjectStore, StoreError};
 use super::upload::part_list_address;
 use super::versions::head::Head;
@@ -199,7 +200,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// found.
     async fn read_slice(&self, slice: &ChunkSlice) -> Result<Result<Bytes, usize>, StoreError<I>> {
         let address = chunk_address(slice.extent, slice.number);
-        let extract = |bytes: &Bytes| (bytes.len() == slice.chunk_len).then(|| bytes.slice(slice.bytes.clone()));
+        let is_intact = |bytes: &[u8]| {
+            bytes.len() == slice.chunk_len
+                || trailer::split(bytes, slice.extent).is_ok_and(|(data, _)| data.len() == slice.chunk_len)
+        };
+        let extract = |bytes: &Bytes| is_intact(bytes).then(|| bytes.slice(slice.bytes.clone()));
         let any = GetRequest { address: address.clone(), consistency: Consistency::sloppy(1) };
         // Treat a failed read like a missing copy, because other replicas may have the chunk.
         if let Ok(found) = self.items.get(any).await

@@ -32,6 +32,8 @@ pub struct ObjectStore<I> {
     pub(super) invocation: Option<Invocation>,
     /// The reservation of the put for which this store was cloned, if that may announce its version ID.
     pub(super) reservation: Option<Arc<Reservation>>,
+    /// The size that the sender of a put has [declared](Self::with_body_size).
+    pub(super) body_size: Option<u64>,
 }
 
 /// The error type of an object store that is built on the item store `I`.
@@ -53,7 +55,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Creates an object store with custom GC grace periods, such as the short ones of the simulator.
     #[must_use]
     pub const fn with_grace_periods(items: I, grace: GcGracePeriods) -> Self {
-        Self { items, grace, invocation: None, reservation: None }
+        Self { items, grace, invocation: None, reservation: None, body_size: None }
     }
 
     pub(super) fn with_purpose(&self, purpose: WritePurpose) -> Self {

@@ -3,6 +3,7 @@
 //! ```text
 //!   table                      key      sort key                                      value
 //!   quorate.objects.cas        bucket   00 | name (first 1,006 bytes) | 00 | upload   an upload record
+//!                              bucket   00 | 00 | upload                              that of a shared upload
 //!   quorate.object-parts.cas   upload   number u16 | extent                           one attempt of a part
 //!                                       0 u16 | hash of the list                      a list of selected parts
 //! ```
@@ -44,7 +45,7 @@ const UPLOAD_BYTES_MAX: usize = 64 << 10;
 /// abandoned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
-    /// The name of the object being uploaded.
+    /// The name of the object being uploaded. A shared upload has none.
     pub name: String,
     /// The upload's random ID.
     pub id: u128,
@@ -53,7 +54,7 @@ pub struct Upload {
     /// The time of the writer's last recorded activity, in milliseconds since the Unix epoch.
     pub touched: u64,
     /// An upper bound on the number of chunks that the object upload has written. Chunks that belong to the parts of a
-    /// multipart upload are not included.
+    /// multipart upload are not included. For a shared upload, this is the number of its extents.
     pub reserved: u32,
     /// The HTTP headers and user metadata of the object that a multipart upload will create, or `None` for a
     /// single-part upload.
@@ -137,15 +138,29 @@ pub(super) fn upload_key_prefix(prefix: &str) -> Vec<u8> {
 
 /// Returns the address of the item that tracks an object upload in progress.
 pub(super) fn upload_address(path: ObjectPath<'_>, id: u128) -> Address {
-    let sort = [upload_key_prefix(path.name.as_str()).as_slice(), &[ZERO], &id.to_be_bytes()].concat();
-    Address::new(OBJECTS_TABLE.into(), path.bucket.to_key(), sort.into())
+    record_address(path.bucket, path.name.as_str(), id)
+}
+
+/// Returns the address of the record of a [shared upload](super::shared_uploads).
+pub(super) fn shared_upload_address(bucket: &BucketName, id: u128) -> Address {
+    record_address(bucket, "", id)
+}
+
+fn record_address(bucket: &BucketName, name: &str, id: u128) -> Address {
+    let sort = [upload_key_prefix(name).as_slice(), &[ZERO], &id.to_be_bytes()].concat();
+    Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort.into())
         .expect("the name was truncated to fit the sort key")
 }
 
-/// Returns whether `sort` has the form of the sort key in an [`upload_address`].
+/// Returns whether `sort` has the form of the sort key in an [`upload_address`] or a [`shared_upload_address`].
 pub(super) fn is_upload_key(sort: &[u8]) -> bool {
     let without_id = sort.split_last_chunk::<{ size_of::<u128>() }>();
-    matches!(without_id, Some(([ZERO, name @ .., ZERO], _)) if !name.is_empty() && !name.contains(&ZERO))
+    matches!(without_id, Some(([ZERO, name @ .., ZERO], _)) if !name.contains(&ZERO))
+}
+
+/// Returns whether `sort` has the form of the sort key in a [`shared_upload_address`].
+pub(super) const fn is_shared_upload_key(sort: &[u8]) -> bool {
+    matches!(sort.split_last_chunk::<{ size_of::<u128>() }>(), Some(([ZERO, ZERO], _)))
 }
 
 /// Returns the address of the item that tracks one attempt to send a part of a multipart upload.
@@ -175,6 +190,11 @@ pub(super) fn parse_part_key(sort: &[u8]) -> Option<(u16, u128)> {
 }
 
 impl Upload {
+    /// Returns whether this is the record of a [shared upload](super::shared_uploads).
+    pub(super) const fn is_shared(&self) -> bool {
+        self.name.is_empty()
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         record::encode(self)
     }
@@ -184,9 +204,13 @@ impl Upload {
         let Some(version) = found.versions.first() else { return Ok(None) };
         // Use the node's timestamp. If the writer's clock were days behind, the upload would seem abandoned.
         let touched = version.hlc.wall_time().as_millis();
+        Ok(Some(Self { touched, ..Self::decode(&version.value)? }))
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
         let what = "upload record";
-        let upload = Self { touched, ..record::decode(what, &version.value, UPLOAD_BYTES_MAX)? };
-        if upload.reserved <= RESERVED_MAX { Ok(Some(upload)) } else { Err(FormatError::Malformed { what }) }
+        let upload: Self = record::decode(what, value, UPLOAD_BYTES_MAX)?;
+        if upload.reserved <= RESERVED_MAX { Ok(upload) } else { Err(FormatError::Malformed { what }) }
     }
 }
 

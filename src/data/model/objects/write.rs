@@ -8,10 +8,12 @@
 //! 5. Keep the bucket from being deleted, unless the commit has, and meanwhile delete the upload record. A node replies
 //!    without waiting for that delete. If it is lost, object GC finds the record, and keeps the referenced chunks.
 //!
-//! `put_body` chooses one of three cases by the size of the first chunk:
+//! `put_body` chooses one of four cases by the declared size and the size of the first chunk:
 //!
 //! - `put_inline` stores a small object in its manifest, so it needs neither chunks nor an upload record.
-//! - `put_one_chunk` and `put_streamed` differ only in step 2, and share the later steps in `put_upload`.
+//! - `put_shared` has read the manifest in step 1, and takes an extent of a [shared upload](super::shared_uploads)
+//!   instead of step 2.
+//! - `put_one_chunk` and `put_streamed` differ only in step 2. All three share the later steps in `put_upload`.
 //!
 //! A restore starts in `put_restored`, and then takes the same steps. A put that fails abandons its upload, so that its
 //! chunks do not stay until object GC finds the upload idle.
@@ -27,21 +29,22 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture, join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::{GetReply, WriteMode};
 
 use super::buckets::BucketRecord;
 use super::buckets::config::BucketGeneration;
 use super::chunking::{ByteSource, Chunker};
-use super::commit::{Commit, CommitOutcome, Committed, ObjectCondition, Original};
+use super::commit::{Commit, CommitOutcome, Committed, ObjectCondition, Original, SharedBasis};
 use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, chunk_address};
 use super::manifest::{DIGEST_BYTES_MAX, INLINE_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels};
-use super::names::ObjectPath;
+use super::names::{BucketName, ObjectPath};
 use super::read::{ObjectInfo, manifest_address};
 use super::restore::ObjectSnapshot;
-use super::store::{ObjectStore, StoreError};
+use super::shared_uploads::{SharedExtent, trailer};
+use super::store::{ObjectStore, StoreError, revision_of};
 use super::upload::{Upload, upload_address};
 use super::versions::head::Head;
 use super::versions::reservation::Reservation;
@@ -72,6 +75,52 @@ pub(super) struct UploadLease {
     pub(super) extent: u128,
     pub(super) reserved: u32,
     pub(super) touched: u64,
+    /// The trailer of the first chunk, if the item is a shared upload. `reserved` then cannot grow.
+    pub(super) trailer: Option<Bytes>,
+}
+
+/// The record through which object GC finds the chunks of a put.
+enum PutRecord {
+    /// The put's own upload record, at this address.
+    Own(Address),
+    /// A shared upload, with the revision that the head had before the first chunk.
+    Shared(SharedExtent, Revision),
+}
+
+impl PutRecord {
+    fn lease(&self, upload: &Upload) -> UploadLease {
+        let (address, trailer) = match self {
+            Self::Own(address) => (address, None),
+            Self::Shared(extent, _) => (extent.record_address(), Some(trailer::encode(upload))),
+        };
+        let &Upload { id: extent, reserved, touched, .. } = upload;
+        UploadLease { address: address.clone(), extent, reserved, touched, trailer }
+    }
+
+    /// Returns the value with which the put renews its lease.
+    fn renewal(&self, upload: &Upload, reserved: u32, touched: u64) -> Bytes {
+        match self {
+            Self::Own(_) => Upload { touched, reserved, ..upload.clone() }.encode(),
+            Self::Shared(extent, _) => Upload { touched, ..extent.record().clone() }.encode(),
+        }
+    }
+
+    fn shared_basis(&self) -> Option<SharedBasis<'_>> {
+        match self {
+            Self::Own(_) => None,
+            Self::Shared(extent, revision) => {
+                Some(SharedBasis { record: extent.record_address(), revision: *revision })
+            }
+        }
+    }
+}
+
+/// The state of a put that may use a shared upload.
+struct EarlyRead {
+    /// The head, as it was read before the body.
+    head: GetReply,
+    /// The number of chunks of the declared size.
+    chunks: u32,
 }
 
 /// The chunk writes that an upload has in flight.
@@ -107,6 +156,7 @@ struct Put<'a> {
     generation: BucketGeneration,
     /// The identity to keep, if the put is a restore.
     original: Option<Original>,
+    early_read: Option<EarlyRead>,
 }
 
 impl Put<'_> {
@@ -165,7 +215,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         digest: impl FnOnce() -> io::Result<S> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
         labels.validate()?;
-        let put = self.start_put(path, condition).await?;
+        let early_read = self.shared_chunks().map(|chunks| async move {
+            self.read(manifest_address(path)).await.map(|head| EarlyRead { head, chunks })
+        });
+        let (put, early_read) = join(self.start_put(path, condition), OptionFuture::from(early_read)).await;
+        let mut put = put?;
+        put.early_read = early_read.transpose()?;
         self.put_body(&put, labels, source, digest).await
     }
 
@@ -189,7 +244,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         condition: &'a ObjectCondition,
     ) -> Result<Put<'a>, StoreError<I>> {
         let (bucket_record, generation) = self.find_record(path.bucket).await?;
-        Ok(Put { path, condition, bucket_record, generation, original: None })
+        Ok(Put { path, condition, bucket_record, generation, original: None, early_read: None })
     }
 
     /// Reads the first chunk of the body, whose size decides how the object is stored.
@@ -205,6 +260,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         let digest = || digest().map(Into::into);
         if let Some(manifest) = put.inline_manifest(&labels, &first) {
             self.put_inline(put, manifest, digest).await
+        } else if let Some(early_read) = &put.early_read
+            && let Some(extent) = self.take_shared_extent(put.path.bucket).await?
+        {
+            self.put_shared(put, PutBody { labels, first, rest, digest }, early_read, extent).await
         } else if first.len() < CHUNK_BYTES {
             self.put_one_chunk(put, PutBody { labels, first, rest, digest }).await
         } else {
@@ -225,13 +284,30 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.committed_info(put.path, manifest, committed).await
     }
 
+    /// Stores an object in an extent of a shared upload.
+    async fn put_shared(
+        &self,
+        put: &Put<'_>,
+        body: PutBody<impl ByteSource, impl DigestFn>,
+        EarlyRead { head, chunks }: &EarlyRead,
+        extent: SharedExtent,
+    ) -> Result<ObjectInfo, StoreError<I>> {
+        let version_floor = self.version_floor_of(head, put.original);
+        let upload = Upload { version_floor, ..self.new_upload(put.path.name.as_str(), extent.id(), *chunks) };
+        let record = PutRecord::Shared(extent, revision_of(head)?);
+        // The object may have changed during the body, so the early read must not fail the put.
+        let is_usable =
+            Head::of(head).is_ok_and(|head| put.condition.check::<I::Error>(put.path, head.manifest()).is_ok());
+        self.put_upload(put, body, &upload, record, is_usable.then(|| Ok(head.clone()))).await
+    }
+
     /// Stores an object whose body has ended within its first chunk. The head is read while the upload is recorded.
     async fn put_one_chunk(
         &self,
         put: &Put<'_>,
         body: PutBody<impl ByteSource, impl DigestFn>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let mut upload = self.new_upload(put.path, 1);
+        let mut upload = self.new_upload(put.path.name.as_str(), self.items.random_id(), 1);
         let address = upload_address(put.path, upload.id);
         let record = self.create_register(address.clone(), upload.encode());
         let (recorded, head) = join(record, self.read(manifest_address(put.path))).await;
@@ -240,7 +316,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         if let Ok(found) = &head {
             upload.version_floor = self.version_floor_of(found, put.original);
         }
-        self.put_upload(put, body, &upload, address, Some(head)).await
+        self.put_upload(put, body, &upload, PutRecord::Own(address), Some(head)).await
     }
 
     /// Stores an object whose body may still be arriving. The commit reads the head once the body has ended.
@@ -249,19 +325,18 @@ impl<I: RegisterStore> ObjectStore<I> {
         put: &Put<'_>,
         body: PutBody<impl ByteSource, impl DigestFn>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let mut upload = self.new_upload(put.path, RESERVED_INITIAL);
+        let mut upload = self.new_upload(put.path.name.as_str(), self.items.random_id(), RESERVED_INITIAL);
         upload.version_floor = self.read_version_floor(put.path, put.bucket_record, put.original).await?;
         let address = upload_address(put.path, upload.id);
         self.create_register(address.clone(), upload.encode()).await?;
-        self.put_upload(put, body, &upload, address, None).await
+        self.put_upload(put, body, &upload, PutRecord::Own(address), None).await
     }
 
     /// Returns a new upload with room for `reserved` chunks, and without a version floor.
-    fn new_upload(&self, path: ObjectPath<'_>, reserved: u32) -> Upload {
-        let id = self.items.random_id();
+    pub(super) fn new_upload(&self, name: &str, id: u128, reserved: u32) -> Upload {
         let now = self.items.now().as_millis();
         Upload {
-            name: path.name.to_string(),
+            name: name.to_owned(),
             id,
             created: now,
             touched: now,
@@ -272,7 +347,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
     }
 
-    /// Writes the chunks of an upload whose record is at `address`, and commits them or else abandons the upload.
+    /// Writes the chunks of an upload that `record` covers, and commits them or else abandons the upload.
     ///
     /// `head` is the result of reading the head, if the caller has done that.
     async fn put_upload(
@@ -280,37 +355,65 @@ impl<I: RegisterStore> ObjectStore<I> {
         put: &Put<'_>,
         body: PutBody<impl ByteSource, impl DigestFn>,
         upload: &Upload,
-        address: Address,
+        record: PutRecord,
         head: Option<Result<GetReply, StoreError<I>>>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let mut lease = UploadLease { address, extent: upload.id, reserved: upload.reserved, touched: upload.touched };
-        let record = |reserved, touched| Upload { touched, reserved, ..upload.clone() }.encode();
+        let mut lease = record.lease(upload);
+        let renewal = |reserved, touched| record.renewal(upload, reserved, touched);
         let committed = async {
             let head = head.transpose()?;
-            let (size, mut writes) = self.write_extent(body.first, body.rest, &mut lease, &record).await?;
+            let (size, mut writes) = self.write_extent(body.first, body.rest, &mut lease, &renewal).await?;
             let digest = (body.digest)().map_err(ObjectError::Source)?;
             let manifest = with_digest(put.manifest(size, body.labels, ManifestContent::Extent(upload.id)), digest);
-            match self.commit_after(writes.finish(), head, put.commit(&manifest)).await {
+            let shared = record.shared_basis();
+            match self.commit_after(writes.finish(), head, put.commit(&manifest).with_shared(shared)).await {
+                // Object GC may have searched the shared upload before the first chunk arrived.
+                Err(ObjectError::NoSuchUpload) if shared.is_some() => Err(ObjectError::UploadAbandoned),
                 Err(error @ (ObjectError::Store(_) | ObjectError::UndecodableHead(_))) => Err(error),
                 outcome => Ok((manifest, outcome)),
             }
         };
         match Box::pin(committed).await {
-            Ok((manifest, outcome)) => self.finish_upload(put.path, lease.address, manifest, outcome).await,
+            Ok((manifest, outcome)) => self.finish_upload(put.path, record, manifest, outcome).await,
             Err(error) => {
+                if let (PutRecord::Shared(extent, _), ObjectError::UploadAbandoned) = (&record, &error) {
+                    extent.close_upload();
+                    // The shared upload may be younger than the delete of the bucket.
+                    self.clean_up(self.revisit_bucket(put.path.bucket, put.bucket_record)).await;
+                }
                 let upload = Upload { reserved: lease.reserved, ..upload.clone() };
-                self.clean_up(self.abandon_if(put.path.bucket, &upload, lease.address, Condition::Present)).await;
+                self.clean_up(self.abandon_put(put.path.bucket, &upload, record)).await;
                 Err(error)
             }
         }
     }
 
-    /// Ends a put after the commit of `manifest`. Releases chunks that may be unreferenced, deletes the upload record
-    /// at `address`, and keeps the bucket.
+    /// Schedules the chunks of a put that has failed for garbage collection, and ends its record.
+    async fn abandon_put(&self, bucket: &BucketName, upload: &Upload, record: PutRecord) -> Result<(), StoreError<I>> {
+        match record {
+            PutRecord::Own(address) => self.abandon_if(bucket, upload, address, Condition::Present).await,
+            // The put reads no further revision, so the fence of this GC record is final.
+            PutRecord::Shared(extent, _) => self.schedule_abandoned(bucket, upload).await.map(|()| extent.finish()),
+        }
+    }
+
+    /// Ends the record of a put whose chunks are referenced or have a GC record.
+    async fn end_record(&self, record: PutRecord) {
+        match record {
+            PutRecord::Own(address) => {
+                let store = self.clone();
+                self.items.run_cleanup(async move { drop(store.delete_register(address).await) }).await;
+            }
+            PutRecord::Shared(extent, _) => extent.finish(),
+        }
+    }
+
+    /// Ends a put after the commit of `manifest`. Releases chunks that may be unreferenced, ends `record`, and keeps
+    /// the bucket.
     async fn finish_upload(
         &self,
         path: ObjectPath<'_>,
-        address: Address,
+        record: PutRecord,
         manifest: Manifest,
         outcome: Result<Committed, StoreError<I>>,
     ) -> Result<ObjectInfo, StoreError<I>> {
@@ -328,11 +431,9 @@ impl<I: RegisterStore> ObjectStore<I> {
             Err(ObjectError::NoSuchUpload) => return Err(ObjectError::UploadAbandoned),
             Err(_) => false,
         };
-        let store = self.clone();
-        let delete_record = async move { drop(store.delete_register(address).await) };
-        let delete_record = OptionFuture::from(is_finished.then(|| self.items.run_cleanup(delete_record)));
+        let end_record = OptionFuture::from(is_finished.then(|| self.end_record(record)));
         let keep = outcome.as_ref().ok().map(|committed| self.keep_bucket(path, *committed));
-        let (_, kept) = join(delete_record, OptionFuture::from(keep)).await;
+        let (_, kept) = join(end_record, OptionFuture::from(keep)).await;
         kept.transpose()?;
         self.committed_info(path, manifest, outcome?).await
     }
@@ -414,6 +515,14 @@ impl<I: RegisterStore> ObjectStore<I> {
                 return Err(ObjectError::TooLarge);
             }
             let is_exhausted = number == lease.reserved;
+            if is_exhausted && lease.trailer.is_some() {
+                let message = "the body is longer than its declared size";
+                return Err(ObjectError::Source(io::Error::new(io::ErrorKind::InvalidData, message)));
+            }
+            if number == 1 && lease.trailer.is_some() {
+                // Object GC finds the other chunks only through the trailer of the first.
+                writes.finish().await?;
+            }
             if is_exhausted {
                 lease.reserved += lease.reserved.clamp(RESERVED_INITIAL, RESERVED_STEP_MAX);
             }
@@ -425,6 +534,10 @@ impl<I: RegisterStore> ObjectStore<I> {
             let reservation = self.items.try_reserve_write(chunk.len());
             let must_wait = reservation.is_none();
             let address = chunk_address(lease.extent, number);
+            let chunk = match &lease.trailer {
+                Some(encoded) if number == 0 => trailer::append(chunk, encoded),
+                _ => chunk,
+            };
             writes.0.push(Box::pin(async move {
                 self.put_item(address, WriteMode::Put, chunk, Bytes::new()).await?;
                 drop(reservation);

@@ -41,7 +41,7 @@ pub use self::update::{Edit, UpdateResult, update};
 use crate::chunk_window::ChunkWindows;
 use crate::expiry::kept_expiry;
 use crate::item_store::{Attempt, ItemStore, QuorumOptions, TimedItemStore};
-use crate::objects::WriteTurns;
+use crate::objects::{SharedUploads, WriteTurns};
 
 /// Maximum number of write IDs that one write tries. The second is normally in range.
 const WRITE_IDS_MAX: usize = 4;
@@ -136,6 +136,7 @@ pub struct RegisterSession {
     pub(crate) shared_gets: SharedGets,
     pub(crate) chunk_windows: ChunkWindows,
     pub(crate) write_turns: WriteTurns,
+    pub(crate) shared_uploads: SharedUploads,
 }
 
 /// A write to a linearizable item that got no [`Decision`].

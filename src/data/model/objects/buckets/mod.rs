@@ -12,10 +12,15 @@
 //! - The put writes its head, and then reads the record. It clears a mark, which makes the delete start over. If the
 //!   record is gone, the put removes its version and fails.
 //!
+//! A put under a [shared upload](super::shared_uploads) reads the record while it writes its chunks. It skips the later
+//! read if the record was unmarked, and the head is written within [`UNMARKED_PERIOD`]. A delete that finds a shared
+//! upload waits out that period before it checks for objects.
+//!
 //! The mark is a distant expiry, because clients decode the value, and those of 0.5.0 must keep doing so. Object GC
 //! clears the mark of a delete that has stopped, and restores the bucket of a put that has left its head behind.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
@@ -41,7 +46,7 @@ use super::record::{self, FormatError};
 use super::store::{
     CAS_ATTEMPTS_MAX, ObjectStore, SkippedItems, StoreError, if_unchanged, revision_of, store_error, with_sort_key,
 };
-use super::upload::{Upload, first_manifest_address};
+use super::upload::{Upload, first_manifest_address, is_shared_upload_key};
 use super::versions::head::Head;
 use super::versions::injected_bug::{VersionBug, has_bug};
 use super::versions::rows::{first_row_address, parse_row_key};
@@ -59,6 +64,11 @@ const DELETED_KEY: &str = "_deleted";
 const BUCKET_RECORD: &str = "bucket record";
 /// The number of uploads that the delete of a bucket aborts concurrently. Each takes two small writes.
 const ABORT_CONCURRENCY: usize = 64;
+/// The time for which a put under a shared upload may rely on a read of an unmarked record. It covers three round
+/// trips of 100 ms with their fsyncs.
+pub(super) const UNMARKED_PERIOD: Duration = Duration::from_millis(400);
+/// The wait of a delete for those puts. It allows for monotonic clocks at different rates.
+const UNMARKED_WAIT: Duration = Duration::from_millis(500);
 
 /// A bucket in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -221,12 +231,22 @@ impl<I: RegisterStore> ObjectStore<I> {
         for _ in 0..CAS_ATTEMPTS_MAX {
             let found = self.read(address.clone()).await?;
             let version = found.versions.first().ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
-            self.ensure_empty(name).await?;
             if !is_marked(version) {
+                self.ensure_empty(name).await?;
                 self.mark_record(name, version, if_unchanged(&found)?).await?;
                 continue;
             }
-            let mut uploads = self.all_uploads(name).await?;
+            // Shared uploads stay, because their nodes would go on using them for a new bucket of this name.
+            let (shared, mut uploads): (Vec<_>, Vec<_>) = self
+                .all_uploads(name)
+                .await?
+                .into_iter()
+                .partition(|(address, _)| is_shared_upload_key(address.sort()));
+            if !shared.is_empty() {
+                self.items.sleep(UNMARKED_WAIT).await;
+            }
+            // A shared upload is released after its commits, so this must follow the listing.
+            self.ensure_empty(name).await?;
             // A late attempt must not abort the uploads to a newer bucket of the same name.
             if !uploads.is_empty() && !target.is_undecided().await? {
                 uploads.clear();
@@ -334,14 +354,19 @@ impl<I: RegisterStore> ObjectStore<I> {
             return Ok(());
         }
         let removed = Box::pin(self.remove_committed(path, committed)).await;
-        // Object GC must collect the chunks, or else restore the bucket. It may have dropped the delete's copy.
-        let copy = record::encode(&record);
-        drop(self.put_item(deleted_bucket_address(path.bucket.to_key()), WriteMode::Replace, copy, Bytes::new()).await);
+        // Object GC must collect the chunks, or else restore the bucket.
+        drop(self.revisit_bucket(path.bucket, record).await);
         match removed {
             Ok(()) => Err(ObjectError::NoSuchBucket(path.bucket.clone())),
             Err(ObjectError::Store(cause)) => Err(ObjectError::OutcomeUnknown(cause)),
             Err(error) => Err(error),
         }
+    }
+
+    /// Makes object GC visit a deleted bucket, although it may have dropped the delete's copy of `record`.
+    pub(super) async fn revisit_bucket(&self, name: &BucketName, record: BucketRecord) -> Result<(), StoreError<I>> {
+        let copy = record::encode(&record);
+        self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, copy, Bytes::new()).await
     }
 
     /// Removes the version or marker that a commit has added, unless another write has replaced it.

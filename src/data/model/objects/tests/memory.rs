@@ -84,6 +84,8 @@ struct MemoryState {
     range_rows: usize,
     /// The size of the values that range reads have passed.
     range_bytes: usize,
+    /// The number of writes that have reached the store.
+    write_count: usize,
     /// The items that were reported as undecodable.
     undecodable: Vec<Address>,
     /// The item whose gets fail, and which ranges leave to a get.
@@ -235,6 +237,10 @@ impl MemoryStore {
         state.update(&request);
     }
 
+    pub(super) fn take_write_count(&self) -> usize {
+        std::mem::take(&mut self.state().write_count)
+    }
+
     pub(super) fn tombstones_scanned(&self) -> usize {
         self.state().tombstones_scanned
     }
@@ -274,6 +280,7 @@ impl MemoryStore {
 impl MemoryState {
     fn update(&mut self, request: &UpdateRequest) -> UpdateReply {
         self.next_id += 1;
+        self.write_count += 1;
         // Write IDs never get too old, so only its condition can stop a delayed write.
         let (now, receipt_window) = (WallTime::from_millis(self.now), Duration::MAX);
         let clock = RegisterClock::at(now, receipt_window);
@@ -396,6 +403,7 @@ impl ItemStore for MemoryStore {
             return Err(MemoryError::Unavailable);
         }
         state.next_id += 1;
+        state.write_count += 1;
         let dot = Dot::new(ActorId::new(1), state.next_id);
         let mut item = state.items.get(&request.address).cloned().unwrap_or_default();
         let context = match request.mode {

@@ -13,6 +13,7 @@ mod races;
 mod reservations;
 mod restore;
 mod shared_gets;
+mod shared_uploads;
 mod tags;
 mod undecodable;
 mod versions;

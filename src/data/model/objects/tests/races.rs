@@ -202,14 +202,17 @@ fn deleting_a_bucket_aborts_its_uploads() {
 #[test]
 fn of_a_write_and_a_delete_of_its_bucket_exactly_one_succeeds() {
     let steps = || (0..=REQUESTS_MAX).flat_map(|write| (0..=REQUESTS_MAX).map(move |delete| (write, delete)));
-    for (size, is_versioned) in [(Some(9), false), (Some(SIZE), false), (Some(9), true), (None, false), (None, true)] {
+    let own = [(Some(9), false), (Some(SIZE), false), (Some(9), true), (None, false), (None, true)];
+    let shared = [(Some(SIZE), false), (Some(SIZE), true)];
+    for ((size, is_versioned), declared) in own.map(|case| (case, 0)).into_iter().chain(shared.map(|case| (case, SIZE)))
+    {
         for ((write_steps, delete_steps), is_write_first) in steps().flat_map(|steps| [(steps, true), (steps, false)]) {
-            let case = format!("{size:?} {is_versioned} {write_steps} {delete_steps} {is_write_first}");
+            let case = format!("{size:?} {declared} {is_versioned} {write_steps} {delete_steps} {is_write_first}");
             let fixture = if is_versioned { Fixture::versioned() } else { Fixture::new() };
             let generation = || poll_once(fixture.objects.bucket_generation(&fixture.bucket)).unwrap();
             let before = generation();
             let upload = size.is_none().then(|| fixture.upload_one_part());
-            let writer = fixture.attempt("request", Attempt::First);
+            let writer = fixture.attempt("request", Attempt::First).declaring(declared);
             let mut write = Box::pin(maybe_done(async {
                 match upload {
                     Some(id) => writer.complete(id, ALWAYS).await,

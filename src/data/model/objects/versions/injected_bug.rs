@@ -1,4 +1,4 @@
-//! Bugs that the simulator can inject into the handling of versions. Each violates I46 (versions are kept).
+//! Bugs that the simulator can inject into the object store. Most violate I46 (versions are kept).
 
 #[cfg(feature = "fault-injection")]
 thread_local! {
@@ -39,6 +39,18 @@ pub enum VersionBug {
     CollectWithoutFence,
     /// V6: a delete of many versions releases the chunks of only one.
     ReleaseOneRemoval,
+    /// Violates I53 (shared uploads lose nothing): a put reads the head while its first chunk is in flight.
+    HeadReadOverlapsChunk,
+    /// Violates I53 (shared uploads lose nothing): a put commits on a later revision without checking its record.
+    RetryWithoutSharedUpload,
+    /// Violates I53 (shared uploads lose nothing): object GC deletes an extent without a fence of the head.
+    SharedExtentWithoutFence,
+    /// Violates I53 (shared uploads lose nothing): object GC deletes a shared upload after its extents.
+    SharedUploadDeletedLast,
+    /// Violates I53 (shared uploads lose nothing): a node releases a shared upload that has an unfinished put.
+    ReleaseUnfinishedPuts,
+    /// Violates I53 (shared uploads lose nothing): object GC abandons a shared upload without a GC record.
+    SharedUploadWithoutGcRecord,
     /// The bump of a head gives its current version a new ID.
     BumpChangesId,
     /// A slow put succeeds although another attempt has stored the version under another ID than the announced one.
