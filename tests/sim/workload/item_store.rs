@@ -243,6 +243,11 @@ impl SimItemStore {
         }
     }
 
+    /// Returns a store without requests or tasks, whose process keeps the shared uploads and other state of this one.
+    pub(super) fn for_next_task(&self, seed: u64) -> Self {
+        Self { registers: self.registers.clone(), ..Self::new(seed) }
+    }
+
     /// Returns a store that reads from a snapshot.
     pub(super) fn with_snapshot(&self, reader: Arc<SnapshotReader>) -> Self {
         Self { snapshot: Some(reader), ..self.clone() }

@@ -157,6 +157,7 @@ impl ObjectWorkload {
             session_state.requests_left = if self.rng.chance(200_000) { self.rng.between(1, 12) } else { u64::MAX };
         }
         session_state.store.set_time(Instant::from_nanos(sim.now), WallTime::from_millis(sim.wall_clock()));
+        session_state.store.state().formats = sim.nodes[0].view.formats;
         let Some(task) = session_state.task.as_mut() else { return };
         let polled = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         if let Poll::Ready(result) = polled {
@@ -172,7 +173,7 @@ impl ObjectWorkload {
                 sim.report_violation(Checker::AckedWrites, format!("a late attempt replaced the new object {name}"));
             }
             session_state.task = None;
-            session_state.store = self.new_session().store;
+            session_state.store = session_state.store.for_next_task(self.rng.next_u64());
             match result {
                 Ok(chunks) => sim.stats.gc_chunks += chunks,
                 Err(message) => {
@@ -321,6 +322,7 @@ fn check_error(name: impl fmt::Display, error: &ObjectError<RequestFailed>) -> R
 
 async fn run_action(store: SimItemStore, name: u64, action: ObjectAction, content_id: u64) -> Result<u64, String> {
     let (objects, bucket, object) = (store.objects(), bucket(), object_name(name));
+    objects.release_shared_uploads().await;
     let result = match action {
         ObjectAction::Put => put(&store, &object, ObjectCondition::None, content_id).await,
         ObjectAction::PutIfUnchanged => match objects.open(ObjectPath::new(&bucket, &object)).await {
@@ -353,8 +355,10 @@ async fn put(
     content_id: u64,
 ) -> Result<(), ObjectError<RequestFailed>> {
     let etag = || Ok(content_id.to_string());
+    // Half of the puts declare no size, and so write upload records of their own.
     store
         .objects()
+        .with_body_size(content_id % 2 * OBJECT_BYTES as u64)
         .put(ObjectPath::new(&bucket(), name), &condition, ObjectLabels::default(), content(content_id), etag)
         .await?;
     if let ObjectCondition::ETag(etag) = condition {

@@ -194,6 +194,7 @@ impl ModelWorkload {
             return Some(attempt);
         }
         attempt.store.set_time(Instant::from_nanos(sim.now), node.clocks(sim.now).wall_time);
+        attempt.store.state().formats = node.view.formats;
         if attempt.poll().is_some() {
             sim.events.push(sim.now + CLIENT_LATENCY_NS_MAX, SimEvent::SessionStep { session: gateway.caller });
             return None;
@@ -233,6 +234,7 @@ impl ModelWorkload {
         }
         let wall_time = WallTime::from_millis(sim.wall_clock().saturating_add_signed(client.clock_offset));
         client.store.set_time(Instant::from_nanos(sim.now), wall_time);
+        client.store.state().formats = sim.nodes[0].view.formats;
         if client.call.is_none() && client.next_call_at <= sim.now {
             self.start_call(sim, &mut client);
         }

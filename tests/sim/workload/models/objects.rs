@@ -11,6 +11,7 @@ use quorate_protocol::wire::FailureCode;
 
 use super::gateway::WriteReply;
 use crate::workload::item_store::{RequestFailed, SimItemStore};
+use crate::workload::objects::OBJECT_BYTES;
 
 /// One object, as one process accesses it.
 pub(super) struct SimObject {
@@ -63,9 +64,12 @@ impl SimObject {
             Action::Create(value) => (*value, ObjectCondition::Absent),
             _ => return self.objects.delete(self.path(), &ObjectCondition::None).await.map(drop),
         };
-        let content = stream::iter([Ok(Bytes::from(value.to_string()))]);
+        // Every fourth object has a chunk.
+        let size = if value % 4 == 0 { OBJECT_BYTES } else { 1 };
+        let content = stream::iter([Ok(Bytes::from(vec![0; size]))]);
         let etag = || Ok(value.to_string());
-        self.objects.put(self.path(), &condition, ObjectLabels::default(), content, etag).await.map(drop)
+        let objects = self.objects.clone().with_body_size(size as u64);
+        objects.put(self.path(), &condition, ObjectLabels::default(), content, etag).await.map(drop)
     }
 }
 

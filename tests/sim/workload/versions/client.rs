@@ -19,7 +19,7 @@ use quorate_model::objects::{
 use quorate_protocol::purge::PurgeEpoch;
 
 use super::Shared;
-use super::objects::{BucketAccess, Failure, SimBucket, body, encode_tags, labels};
+use super::objects::{BucketAccess, Failure, SimBucket, body, declared_size, encode_tags, labels};
 use super::options::{DURATION_MS_MAX, VersionOptions};
 use crate::checkers::versions::{Action, Call, Condition, Content, TagClass, Tags};
 use crate::rng::SimRng;
@@ -258,6 +258,8 @@ impl Client {
         let process = self.rng.index(self.options.processes.into());
         let store = self.shared.processes.borrow()[process].store.clone();
         let access = BucketAccess { store, ..self.access(bucket) };
+        let objects = access.objects();
+        self.shared.processes.borrow_mut()[process].spawn(None, async move { objects.release_shared_uploads().await });
         self.shared.processes.borrow_mut()[process].spawn(call_epoch, async move {
             sender.set(Some(work(access.clone()).await.inspect_err(|error| access.check_error(error))));
         });
@@ -399,6 +401,7 @@ impl Write {
         };
         let result = match self.action {
             Action::Add { content: Some(content), .. } => {
+                let objects = objects.with_body_size(declared_size(content.etag));
                 let etag = || Ok(content.etag.to_string());
                 let parts = [PartSelection { number: 1, etag: Some(content.etag.to_string()) }];
                 let id_of = |info: ObjectInfo| info.version.or(Some(VersionId::NULL));

@@ -18,15 +18,17 @@ use std::task::{Context, Waker};
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use quorate_model::objects::object_at;
 use quorate_model::registers::WriteError;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, Instant, OBJECTS_TABLE, WallTime};
+use quorate_protocol::types::{Address, CHUNKS_TABLE, Instant, OBJECTS_TABLE, WallTime};
 use quorate_protocol::wire::{FailureCode, WritePurpose};
 
 use self::client::Client;
 use self::objects::SimBucket;
 pub(crate) use self::objects::read_content;
+use self::options::{LATE_STEP_CHANCE, LATE_STEP_MS, PutStep};
 use super::item_store::{ItemRequest, ItemResponse, RequestFailed, SimItemStore, WakeFlag};
 use super::objects::adjust_request;
 use super::registers::attempts::random_member;
@@ -125,6 +127,8 @@ pub(crate) struct VersionWorkload {
     steps: BTreeSet<u64>,
     /// The time by which the audit must end.
     audit_deadline: u64,
+    /// Whether a chunk was sent after the latest commit of any object.
+    awaits_commit: bool,
     is_checked: bool,
 }
 
@@ -140,6 +144,7 @@ impl VersionWorkload {
             sessions: Vec::new(),
             steps: BTreeSet::new(),
             audit_deadline: u64::MAX,
+            awaits_commit: false,
             is_checked: false,
         }
     }
@@ -260,7 +265,11 @@ impl VersionWorkload {
             self.shared.written.borrow_mut().extend(stored.filter(|address| audit::must_vanish(address)).cloned());
             let mut send_at = sim.now;
             let stalls = if matches!(request, ItemRequest::Update(..)) { options.write_stalls } else { options.stalls };
-            if options.awaits_late_writes {
+            if let Some(step) = options.late_step {
+                if has_faults && self.is_step(step, &request) && self.rng.chance(LATE_STEP_CHANCE) {
+                    send_at += self.rng.between(*LATE_STEP_MS.start() * MS, *LATE_STEP_MS.end() * MS);
+                }
+            } else if options.awaits_late_writes {
                 let is_overwrite = matches!(&request, ItemRequest::Update(update, _)
                     if update.address.table().as_str() == OBJECTS_TABLE
                         && matches!(update.condition, Condition::Revision(_)));
@@ -276,6 +285,23 @@ impl VersionWorkload {
             }
         }
         false
+    }
+
+    /// Returns whether `request` is probably this step of a put that has chunks.
+    fn is_step(&mut self, step: PutStep, request: &ItemRequest) -> bool {
+        match request {
+            ItemRequest::Put(put, _) if put.address.table().as_str() == CHUNKS_TABLE && !put.mode.is_delete() => {
+                self.awaits_commit = true;
+                step == PutStep::Chunk
+            }
+            ItemRequest::Get(get) if step == PutStep::HeadRead && object_at(&get.address).is_some() => {
+                std::mem::take(&mut self.awaits_commit)
+            }
+            ItemRequest::Update(update, _) if object_at(&update.address).is_some() => {
+                std::mem::take(&mut self.awaits_commit) && step == PutStep::Commit
+            }
+            _ => false,
+        }
     }
 
     fn send(&mut self, sim: &mut SimCluster, store: &SimItemStore, id: u64, mut request: ItemRequest) {

@@ -101,6 +101,11 @@ pub(super) fn body(etag: u64) -> impl Stream<Item = io::Result<Bytes>> + Send + 
     stream::iter([Ok(bytes(etag))])
 }
 
+/// Returns the size that a put declares. A quarter of those with chunks declare none, and use no shared upload.
+pub(super) fn declared_size(etag: u64) -> u64 {
+    if etag % 8 == 3 { 0 } else { bytes(etag).len() as u64 }
+}
+
 fn decode_content(etag: &str, labels: &ObjectLabels) -> Content {
     let number = |text: &str| text.parse().expect("the clients write only numbers");
     let mut classes = [TagClass::Keep, TagClass::ExpireCurrent, TagClass::ExpireNoncurrent].into_iter();

@@ -1,5 +1,7 @@
 //! The options of the clients of versioned buckets, and the scenarios that expose the bugs of versions.
 
+use std::ops::RangeInclusive;
+
 use quorate_model::objects::VersionBug;
 use quorate_protocol::types::Durability;
 
@@ -12,6 +14,21 @@ use crate::workload::registers::options::RegisterOptions;
 
 /// The longest duration of the load, in milliseconds.
 pub(super) const DURATION_MS_MAX: u64 = 10_000;
+/// The probability that a [`VersionOptions::late_step`] stalls, in parts per million.
+pub(super) const LATE_STEP_CHANCE: u32 = 500_000;
+/// The duration of that stall. It ends around the time at which object GC collects the put.
+pub(super) const LATE_STEP_MS: RangeInclusive<u64> = 1_000..=1_600;
+
+/// A request of a put that has chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PutStep {
+    /// The write of a chunk.
+    Chunk,
+    /// A read of the head that follows it.
+    HeadRead,
+    /// The write of the head.
+    Commit,
+}
 
 /// The parameters of the clients of versioned buckets. Probabilities are in parts per million.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -42,6 +59,8 @@ pub struct VersionOptions {
     pub stalls: u32,
     /// The same probability for a write of a head, a row or an upload record.
     pub write_stalls: u32,
+    /// The only kind of request that stalls, if there is one. It stalls until its upload is abandoned.
+    pub late_step: Option<PutStep>,
     /// The longest stall, in milliseconds.
     pub stall_ms_max: u64,
     /// The probability that a process crashes just after a write to the store.
@@ -106,7 +125,11 @@ fn add_clients(options: &mut SimOptions) {
         crashes: rng.pick(&[0, 0, 5_000, 20_000]),
         copies: rng.pick(&[0, 200_000, 600_000]),
         batches: rng.pick(&[0, 300_000, 800_000]),
+        late_step: None,
     };
+    if rng.chance(200_000) {
+        options.load.versions.late_step = Some(rng.pick(&[PutStep::Chunk, PutStep::Commit]));
+    }
 }
 
 /// Replaces the load and the faults of a run with those that expose `bug`.
@@ -130,6 +153,7 @@ pub(crate) fn expose(options: &mut SimOptions, bug: VersionBug) {
     load.rules = 0;
     load.copies = 0;
     load.batches = 0;
+    load.late_step = None;
     match bug {
         VersionBug::SettleOneRemoval | VersionBug::PromoteRemovedVersion | VersionBug::ReleaseOneRemoval => {
             load.batches = 1_000_000;
@@ -174,6 +198,18 @@ pub(crate) fn expose(options: &mut SimOptions, bug: VersionBug) {
             load.write_stalls = 0;
             load.crashes = 20_000;
         }
+        VersionBug::HeadReadOverlapsChunk => stall_one_client(load, PutStep::HeadRead),
+        VersionBug::RetryWithoutSharedUpload
+        | VersionBug::SharedExtentWithoutFence
+        | VersionBug::SharedUploadDeletedLast => stall_one_client(load, PutStep::Commit),
+        // The process of a stalled put crashes before the put can clean up.
+        VersionBug::ReleaseUnfinishedPuts | VersionBug::SharedUploadWithoutGcRecord => {
+            load.late_step = Some(PutStep::Chunk);
+            load.duration_ms = 4_000;
+            load.clients = 3;
+            load.multipart = 0;
+            load.crashes = 50_000;
+        }
         // Object GC must overtake a delete, and no other write may follow.
         VersionBug::CollectWithoutFence => {
             load.clients = 1;
@@ -185,4 +221,14 @@ pub(crate) fn expose(options: &mut SimOptions, bug: VersionBug) {
         }
         _ => {}
     }
+}
+
+/// Lets object GC overtake the puts of a single client, whose objects no other write changes meanwhile.
+const fn stall_one_client(load: &mut VersionOptions, step: PutStep) {
+    load.late_step = Some(step);
+    load.clients = 1;
+    load.duration_ms = DURATION_MS_MAX;
+    load.timeout_ms = 2_000;
+    load.multipart = 0;
+    load.crashes = 0;
 }
