@@ -5,8 +5,6 @@ within that node's site.
 """
 
 import contextlib
-import hashlib
-import hmac
 import http.client
 import json
 import re
@@ -17,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from network import Network
+from sigv4 import Signer
 
 HTTP_PORT = 8000
 S3_PORT = 9000
@@ -162,21 +161,8 @@ class Cluster:
 
     def s3(self, method, path, body=None):
         """Sends a request to a1, with AWS Signature Version 4 and an unsigned body."""
-        now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        headers = {"host": "127.0.0.1", "x-amz-content-sha256": "UNSIGNED-PAYLOAD", "x-amz-date": now}
-        names = ";".join(headers)
-        lines = [f"{name}:{value}" for name, value in headers.items()]
-        request = "\n".join([method, path, "", *lines, "", names, "UNSIGNED-PAYLOAD"])
-        scope = f"{now[:8]}/us-east-1/s3/aws4_request"
-        key = f"AWS4{self.s3_key['secret_key']}".encode()
-        for part in scope.split("/"):
-            key = hmac.digest(key, part.encode(), "sha256")
-        text = "\n".join(["AWS4-HMAC-SHA256", now, scope, hashlib.sha256(request.encode()).hexdigest()])
-        signature = hmac.digest(key, text.encode(), "sha256").hex()
-        fields = f"Credential={self.s3_key['access_key']}/{scope}, SignedHeaders={names}, Signature={signature}"
-        return self.send(
-            "a", S3_PORT + 1, method, path, body, {**headers, "Authorization": f"AWS4-HMAC-SHA256 {fields}"}
-        )
+        signer = Signer(self.s3_key["access_key"], self.s3_key["secret_key"], "s3")
+        return self.send("a", S3_PORT + 1, method, path, body, signer.sign(method, path, {"host": "127.0.0.1"}, b""))
 
     def send(self, site, port, method, path, body, headers):
         """Sends one request on a new connection. Nothing is retried."""

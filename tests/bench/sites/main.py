@@ -16,6 +16,7 @@ import sys
 import time
 import traceback
 
+from namespaces import restart_in_namespaces
 from scenarios import SCENARIOS
 
 SCRATCH_DIR = "/dev/shm"
@@ -35,26 +36,9 @@ def parse_arguments():
     return os.path.abspath(program), arguments.scenarios or list(SCENARIOS)
 
 
-def restart_in_namespaces():
-    """Replaces this process with one whose child runs the program as process 1 of new namespaces."""
-    user = [] if os.geteuid() == 0 else ["--map-root-user"]
-    unshare = ["unshare", *user, "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    probe = subprocess.run([*unshare, "ip", "tuntap", "add", "mode", "tun"], capture_output=True, text=True)
-    if probe.returncode != 0:
-        sys.exit(
-            f"cannot create a network namespace with a TUN device: {probe.stderr.strip()}\n"
-            "Run as root, or allow unprivileged user namespaces and access to /dev/net/tun. A container needs "
-            "--privileged."
-        )
-    os.execvp("unshare", [*unshare, sys.executable, "-B", *sys.argv, "--in-namespaces"])
-
-
 def run(program, names):
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", SCRATCH_DIR], check=True)
     os.environ["TMPDIR"] = SCRATCH_DIR
-    # These would override the configuration of the servers.
-    for name in [name for name in os.environ if name.startswith("QUORATE_")]:
-        del os.environ[name]
     start = time.monotonic()
     print("| Figure | Result | Target | Measurements |\n|---|---:|---|---|", flush=True)
     failed = []
@@ -70,11 +54,8 @@ def run(program, names):
 
 
 if __name__ == "__main__":
-    if sys.argv[-1] != "--in-namespaces":
-        parse_arguments()
-        restart_in_namespaces()
-    sys.argv.pop()
-    # Process 1 ignores signals that have no handler. Its exit kills the other processes.
+    arguments = parse_arguments()
+    restart_in_namespaces()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: os._exit(128 + number))
-    run(*parse_arguments())
+    run(*arguments)

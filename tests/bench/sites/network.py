@@ -49,7 +49,7 @@ class RelayState(ctypes.Structure):
     _fields_ = [("delay", ctypes.c_double), ("bytes_per_second", ctypes.c_double), ("offered", ctypes.c_uint64)]
 
 
-def relay(source, target, state):
+def relay(source, target, state, mtu=MTU):
     """Copies packets from one TUN device to another, forever."""
     in_flight = deque()
     idle_at = 0
@@ -60,7 +60,7 @@ def relay(source, target, state):
         now = time.monotonic()
         with contextlib.suppress(BlockingIOError):
             while time.monotonic() < now + BATCH_SECONDS:
-                packet = os.read(source, MTU)
+                packet = os.read(source, mtu)
                 state.offered += len(packet)
                 rate = state.bytes_per_second
                 if rate and idle_at < now + QUEUE_SECONDS:
@@ -68,6 +68,13 @@ def relay(source, target, state):
                     in_flight.append((idle_at + state.delay, packet))
         while in_flight and in_flight[0][0] <= now:
             os.write(target, in_flight.popleft()[1])
+
+
+def open_tun(name):
+    """Creates a TUN device, which lasts as long as the returned file descriptor."""
+    device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+    fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TUN | IFF_NO_PI))
+    return device
 
 
 def check(result):
@@ -93,8 +100,7 @@ class Network:
             commands = ["link set lo up"]
             commands += [f"address add {self.address(site, host + 1)} dev lo" for host in range(HOSTS_PER_SITE)]
             for other in set(self.sites) - {site}:
-                device = devices[site + other] = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-                fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", f"to-{other}".encode(), IFF_TUN | IFF_NO_PI))
+                devices[site + other] = open_tun(f"to-{other}")
                 # The device must not drop packets while its relay waits for a CPU.
                 commands.append(f"link set to-{other} mtu {MTU} txqueuelen 20000 up")
                 commands.append(f"route add {self.address(other, 0)}/24 dev to-{other} src {self.address(site, 1)}")
