@@ -3,6 +3,7 @@
 The first two keep three replicas, and use mutual TLS between their nodes. MinIO keeps 1.5 copies, and uses no TLS.
 """
 
+import abc
 import contextlib
 import http.client
 import json
@@ -13,6 +14,7 @@ import socket
 import subprocess
 import time
 import urllib.request
+from collections.abc import Sequence
 from pathlib import Path
 
 # Each node has a loopback address of its own, because all nodes of Cassandra must use the same ports.
@@ -46,35 +48,41 @@ OPEN_PACKAGES = [
 ]
 
 
-def cpu_seconds(task):
+def cpu_seconds(task: Path) -> float:
     """Returns the CPU time of the process or thread with this directory in /proc."""
     fields = (task / "stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-class Cluster:
-    """The processes of one store. A subclass provides `create`, `command` and `is_ready`."""
+class Cluster(abc.ABC):
+    """The processes of one store. A subclass also provides `create`."""
 
-    def __init__(self, directory, waits_for_fsync):
+    def __init__(self, directory: Path, waits_for_fsync: bool) -> None:
         directory.mkdir()
         self.directory = directory
         self.waits_for_fsync = waits_for_fsync
-        self.processes = {}
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
-    def close(self):
+    @abc.abstractmethod
+    def command(self, node: int) -> Sequence[str | Path]: ...
+
+    @abc.abstractmethod
+    def is_ready(self, host: str) -> bool: ...
+
+    def close(self) -> None:
         for node in list(self.processes):
             self.kill(node)
 
-    def kill(self, node):
+    def kill(self, node: int) -> None:
         process = self.processes.pop(node)
         process.kill()
         process.wait()
 
-    def start(self, node):
+    def start(self, node: int) -> None:
         with open(self.directory / f"n{node}.log", "a") as log:
             self.processes[node] = subprocess.Popen(self.command(node), cwd=self.directory, stdout=log, stderr=log)
 
-    def wait_until_ready(self):
+    def wait_until_ready(self) -> None:
         deadline = time.monotonic() + START_SECONDS_MAX
         for node, process in self.processes.items():
             while process.poll() is None and time.monotonic() < deadline:
@@ -86,24 +94,24 @@ class Cluster:
                 log = (self.directory / f"n{node}.log").read_text()
                 raise RuntimeError(f"node {node} of {type(self).__name__} did not start:\n{log[-4000:]}")
 
-    def run(self, *command):
+    def run(self, *command: str) -> str:
         result = subprocess.run(command, cwd=self.directory, capture_output=True, text=True)
         if result.returncode != 0:
             raise RuntimeError(f"{' '.join(command)} failed: {result.stdout}{result.stderr}")
         return result.stdout
 
-    def proc_directories(self):
+    def proc_directories(self) -> list[Path]:
         return [Path(f"/proc/{process.pid}") for process in self.processes.values()]
 
-    def proc_sum(self, file, field):
+    def proc_sum(self, file: str, field: str) -> int:
         texts = [(directory / file).read_text() for directory in self.proc_directories()]
-        return sum(int(re.search(rf"(?m)^{field}:\s+(\d+)", text)[1]) for text in texts)
+        return sum(int(re.findall(rf"(?m)^{field}:\s+(\d+)", text)[0]) for text in texts)
 
-    def explain_failures(self):
+    def explain_failures(self) -> str:
         """Returns what the servers know about the requests that have failed."""
         return self.run("tail", "--lines=10", *(f"n{node}.log" for node in self.processes))
 
-    def compiler_threads(self):
+    def compiler_threads(self) -> list[Path]:
         threads = []
         for directory in self.proc_directories():
             for task in (directory / "task").iterdir():
@@ -113,16 +121,16 @@ class Cluster:
                         threads.append(task)
         return threads
 
-    def counters(self):
+    def counters(self) -> dict[str, float]:
         """Returns the CPU seconds without those of the JIT compiler, the latter, and the bytes written to the disk."""
         jit = sum(map(cpu_seconds, self.compiler_threads()))
         cpu = sum(map(cpu_seconds, self.proc_directories())) - jit
         return {"cpu": cpu, "jit": jit, "written": self.proc_sum("io", "write_bytes")}
 
-    def memory_mib_per_node(self):
+    def memory_mib_per_node(self) -> float:
         return self.proc_sum("status", "RssAnon") / 1024 / len(self.processes)
 
-    def disk_mib_per_node(self):
+    def disk_mib_per_node(self) -> float:
         blocks = 0
         for file in self.directory.glob("n?/**/*"):
             with contextlib.suppress(FileNotFoundError):
@@ -133,7 +141,7 @@ class Cluster:
 class Quorate(Cluster):
     s3_endpoints = tuple(f"http://{host}:7490" for host in HOSTS)
 
-    def create(self, program):
+    def create(self, program: str) -> dict[str, str]:
         """Starts the cluster, and returns the credentials of a client as environment variables."""
         self.program = program
         self.run(program, "cert", "ca")
@@ -160,13 +168,13 @@ class Quorate(Cluster):
             "AWS_SECRET_ACCESS_KEY": key["secret_key"],
         }
 
-    def explain_failures(self):
+    def explain_failures(self) -> str:
         return self.run(self.program, "--profile=admin.toml", "trace", "--failed")
 
-    def command(self, node):
+    def command(self, node: int) -> Sequence[str | Path]:
         return [self.program, "server", f"--config=n{node}.toml"]
 
-    def is_ready(self, host):
+    def is_ready(self, host: str) -> bool:
         with contextlib.closing(http.client.HTTPConnection(host, 7480, timeout=10)) as connection:
             connection.request("GET", "/readyz")
             return connection.getresponse().status == 200
@@ -175,7 +183,7 @@ class Quorate(Cluster):
 class Minio(Cluster):
     USER = "benchmark"
 
-    def create(self):
+    def create(self) -> dict[str, str]:
         """Starts the cluster, and returns the credentials of a client as environment variables."""
         # In a container, MinIO refuses loopback addresses. It tells the nodes of one machine apart by their ports.
         host = self.run("hostname", "--all-ip-addresses").split()[0]
@@ -186,7 +194,7 @@ class Minio(Cluster):
         self.wait_until_ready()
         return {"AWS_ACCESS_KEY_ID": self.USER, "AWS_SECRET_ACCESS_KEY": self.secret}
 
-    def command(self, node):
+    def command(self, node: int) -> Sequence[str | Path]:
         # The first setting lets the drives be on the root file system.
         settings = ["MINIO_CI_CD=on", f"MINIO_ROOT_USER={self.USER}", f"MINIO_ROOT_PASSWORD={self.secret}"]
         settings += ["MINIO_BROWSER=off", "MINIO_UPDATE=off"]
@@ -194,13 +202,13 @@ class Minio(Cluster):
         address = self.s3_endpoints[node].removeprefix("http://")
         return ["env", *settings, "minio", "server", "--certs-dir=certs", f"--address={address}", *drives]
 
-    def is_ready(self, host):
+    def is_ready(self, host: str) -> bool:
         with urllib.request.urlopen(f"{self.s3_endpoints[HOSTS.index(host)]}/minio/health/cluster", timeout=10):
             return True
 
 
 class Cassandra(Cluster):
-    def create(self, jars):
+    def create(self, jars: Path) -> None:
         self.jars = jars
         key = ["-keyalg", "EC", "-dname", "CN=cassandra", "-keystore", "node.p12", "-storepass", "benchmark"]
         self.run("keytool", "-genkeypair", *key)
@@ -215,7 +223,7 @@ class Cassandra(Cluster):
             for thread in self.compiler_threads():
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), -20)
 
-    def config(self, node):
+    def config(self, node: int) -> dict[str, object]:
         encryption = {"internode_encryption": "all", "require_client_auth": True, "store_type": "PKCS12"}
         for store in ("keystore", "truststore"):
             encryption |= {store: "node.p12", f"{store}_password": "benchmark"}
@@ -243,7 +251,7 @@ class Cassandra(Cluster):
             "paxos_variant": "v2",
         }
 
-    def command(self, node):
+    def command(self, node: int) -> Sequence[str | Path]:
         properties = {
             "cassandra-foreground": "yes",
             "cassandra.config": (self.directory / f"n{node}.yaml").as_uri(),
@@ -266,6 +274,6 @@ class Cassandra(Cluster):
             *("-cp", f"{self.jars}/*", "org.apache.cassandra.service.CassandraDaemon"),
         ]
 
-    def is_ready(self, host):
+    def is_ready(self, host: str) -> bool:
         socket.create_connection((host, 9042), timeout=10).close()
         return True
