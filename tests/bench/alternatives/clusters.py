@@ -1,6 +1,7 @@
-"""Three local nodes of Quorate, Cassandra or MinIO.
+"""Three local nodes of Quorate, Cassandra, MinIO or Garage.
 
-The first two keep three replicas, and use mutual TLS between their nodes. MinIO keeps 1.5 copies, and uses no TLS.
+Quorate, Cassandra and Garage keep three replicas, and encrypt between their nodes. `Minio` keeps 1.5 copies and uses no
+TLS. `MinioTls` keeps two copies, which is the most that it can, and uses TLS.
 """
 
 import abc
@@ -11,6 +12,7 @@ import os
 import re
 import secrets
 import socket
+import ssl
 import subprocess
 import time
 import urllib.request
@@ -20,6 +22,8 @@ from pathlib import Path
 # Each node has a loopback address of its own, because all nodes of Cassandra must use the same ports.
 HOSTS = ("127.0.5.1", "127.0.5.2", "127.0.5.3")
 START_SECONDS_MAX = 600
+# The time for the third replica to finish the writes of a round.
+SETTLE_SECONDS = 0.3
 
 QUORATE_CONFIG = """
 name = "n{node}"
@@ -28,10 +32,26 @@ listen = "{host}:7400"
 durability = "{durability}"
 tls = {{ certificate = "certs/n{node}.crt", key = "certs/n{node}.key", ca = "certs/ca.crt" }}
 http = {{ listen = "{host}:7480" }}
-s3 = {{ listen = "{host}:7490", tls = "off" }}
+s3 = {{ listen = "{host}:7490", {s3_tls} }}
 dynamodb = {{ listen = "{host}:7491", tls = "off" }}
 storage = {{ memory = "4 GiB", disk_reserve = "1 GiB" }}
 shards = {shards}
+"""
+# Garage's manual recommends this block size for fast networks. The objects are random, and would not compress.
+GARAGE_CONFIG = """
+metadata_dir = "n{node}/meta"
+data_dir = "n{node}/data"
+db_engine = "lmdb"
+replication_factor = 3
+consistency_mode = "consistent"
+metadata_fsync = {fsync}
+data_fsync = {fsync}
+block_size = "10MiB"
+compression_level = "none"
+rpc_secret = "{secret}"
+rpc_bind_addr = "{host}:3901"
+rpc_public_addr = "{host}:3901"
+s3_api = {{ api_bind_addr = "{host}:3900", s3_region = "us-east-1" }}
 """
 LOGBACK_CONFIG = """<configuration>
   <appender name="console" class="ch.qos.logback.core.ConsoleAppender">
@@ -138,7 +158,42 @@ class Cluster(abc.ABC):
         return blocks / 2048 / len(HOSTS)
 
 
-class Quorate(Cluster):
+class ObjectStore(Cluster):
+    """A cluster with an S3 API. `guarantees.py` tests the constants against the running processes."""
+
+    # The bytes on all disks per byte of an object.
+    COPIES = 3.0
+    ENCRYPTS_BETWEEN_NODES = True
+    # Each node must make a system call that matches each pattern when it stores a large object: the first for the data,
+    # and the second for the metadata. The patterns apply to the output of `strace --decode-fds=path`.
+    SYNC_CALLS: tuple[str, str]
+
+    s3_endpoints: Sequence[str]
+    # The certificate that clients must trust, if the S3 API uses TLS.
+    ca: Path | None = None
+
+    def create_certificate(self, hosts: Sequence[str]) -> None:
+        """Creates a self-signed certificate for the S3 API, under the file names that MinIO expects."""
+        (self.directory / "s3-certs").mkdir()
+        self.ca = self.directory / "s3-certs/public.crt"
+        self.run(
+            *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-noenc"),
+            *("-subj", "/CN=benchmark", "-addext", "basicConstraints=critical,CA:FALSE"),
+            *("-addext", f"subjectAltName={','.join(f'IP:{host}' for host in hosts)}"),
+            *("-keyout", "s3-certs/private.key", "-out", str(self.ca)),
+        )
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        return ssl.create_default_context(cafile=self.ca) if self.ca else None
+
+    def with_environment(self, *settings: str) -> list[str]:
+        """Returns the start of a command that inherits no settings or proxies from the user."""
+        return ["env", "--ignore-environment", f"PATH={os.environ['PATH']}", f"HOME={self.directory}", *settings]
+
+
+class Quorate(ObjectStore):
+    SYNC_CALLS = (r"sync\(\d+<.*/chunks/", r"sync\(\d+<.*\.log>")
+
     s3_endpoints = tuple(f"http://{host}:7490" for host in HOSTS)
 
     def create(self, program: str) -> dict[str, str]:
@@ -148,9 +203,12 @@ class Quorate(Cluster):
         self.run(program, "cert", "admin", "admin")
         durability = "sync" if self.waits_for_fsync else "interval"
         shards = min(max(len(os.sched_getaffinity(0)) // (2 * len(HOSTS)), 1), 8)
+        s3_tls = 'tls = "off"'
+        if self.ca:
+            s3_tls = f'tls = "files", certificate = "{self.ca}", key = "{self.ca.with_name("private.key")}"'
         for node, host in enumerate(HOSTS):
             self.run(program, "cert", "node", f"n{node}")
-            config = QUORATE_CONFIG.format(node=node, host=host, durability=durability, shards=shards)
+            config = QUORATE_CONFIG.format(node=node, host=host, durability=durability, shards=shards, s3_tls=s3_tls)
             (self.directory / f"n{node}.toml").write_text(config)
             self.start(node)
         members = [f"n{node}={host}:7400" for node, host in enumerate(HOSTS)]
@@ -180,14 +238,38 @@ class Quorate(Cluster):
             return connection.getresponse().status == 200
 
 
-class Minio(Cluster):
+class QuorateTls(Quorate):
+    """Quorate with TLS for its S3 clients."""
+
+    s3_endpoints = tuple(f"https://{host}:7490" for host in HOSTS)
+
+    def create(self, program: str) -> dict[str, str]:
+        self.create_certificate(HOSTS)
+        return super().create(program)
+
+
+class Minio(ObjectStore):
+    """MinIO with one drive per node, which gives two data shards and one parity shard.
+
+    In a container, MinIO refuses loopback addresses. It therefore needs a network namespace with another address.
+    """
+
     USER = "benchmark"
+    COPIES = 1.5
+    ENCRYPTS_BETWEEN_NODES = False
+    SYNC_CALLS = (r"fdatasync\(\d+<.*/part\.1>", r"openat\(.*/xl\.meta.*O_DSYNC")
+    DRIVES_PER_NODE = 1
 
     def create(self) -> dict[str, str]:
         """Starts the cluster, and returns the credentials of a client as environment variables."""
-        # In a container, MinIO refuses loopback addresses. It tells the nodes of one machine apart by their ports.
+        if self.run("ip", "route", "show", "default"):
+            raise RuntimeError("cannot start MinIO where other hosts could reach it; use a network namespace")
+        # MinIO tells the nodes of one machine apart by their ports.
         host = self.run("hostname", "--all-ip-addresses").split()[0]
-        self.s3_endpoints = [f"http://{host}:{9100 + node}" for node in range(len(HOSTS))]
+        # One listener serves both the clients and the other nodes.
+        if self.ENCRYPTS_BETWEEN_NODES:
+            self.create_certificate([host])
+        self.s3_endpoints = [f"{'https' if self.ca else 'http'}://{host}:{9100 + node}" for node in range(len(HOSTS))]
         self.secret = secrets.token_hex(16)
         for node in range(len(HOSTS)):
             self.start(node)
@@ -195,16 +277,82 @@ class Minio(Cluster):
         return {"AWS_ACCESS_KEY_ID": self.USER, "AWS_SECRET_ACCESS_KEY": self.secret}
 
     def command(self, node: int) -> Sequence[str | Path]:
+        drives = [
+            f"{endpoint}{self.directory}/n{number}/{drive}"
+            for number, endpoint in enumerate(self.s3_endpoints)
+            for drive in range(self.DRIVES_PER_NODE)
+        ]
         # The first setting lets the drives be on the root file system.
         settings = ["MINIO_CI_CD=on", f"MINIO_ROOT_USER={self.USER}", f"MINIO_ROOT_PASSWORD={self.secret}"]
-        settings += ["MINIO_BROWSER=off", "MINIO_UPDATE=off"]
-        drives = [f"{endpoint}{self.directory}/n{number}" for number, endpoint in enumerate(self.s3_endpoints)]
-        address = self.s3_endpoints[node].removeprefix("http://")
-        return ["env", *settings, "minio", "server", "--certs-dir=certs", f"--address={address}", *drives]
+        settings += ["MINIO_BROWSER=off", "MINIO_UPDATE=off", "MINIO_CALLHOME_ENABLE=off"]
+        # MinIO allows parity on at most half of the drives.
+        settings += [f"MINIO_STORAGE_CLASS_STANDARD=EC:{len(drives) // 2}"]
+        address = self.s3_endpoints[node].partition("://")[2]
+        server = ["minio", "server", "--certs-dir=s3-certs", f"--address={address}"]
+        return [*self.with_environment(*settings), *server, *drives]
 
     def is_ready(self, host: str) -> bool:
-        with urllib.request.urlopen(f"{self.s3_endpoints[HOSTS.index(host)]}/minio/health/cluster", timeout=10):
+        handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self.tls_context())
+        url = f"{self.s3_endpoints[HOSTS.index(host)]}/minio/health/cluster"
+        with urllib.request.build_opener(*handlers).open(url, timeout=10):
             return True
+
+
+class MinioTls(Minio):
+    """MinIO with TLS and two drives per node, which gives three data shards and three parity shards."""
+
+    COPIES = 2.0
+    ENCRYPTS_BETWEEN_NODES = True
+    DRIVES_PER_NODE = 2
+
+
+class Garage(ObjectStore):
+    """Garage, which always encrypts between its nodes, and has no TLS for clients."""
+
+    SYNC_CALLS = (r"fsync\(\d+<.*/data/.*\.tmp", r"fdatasync\(\d+<.*/data\.mdb>")
+
+    s3_endpoints = tuple(f"http://{host}:3900" for host in HOSTS)
+
+    def create(self) -> dict[str, str]:
+        """Starts the cluster, and returns the credentials of a client as environment variables."""
+        secret = secrets.token_hex(32)
+        for node, host in enumerate(HOSTS):
+            config = GARAGE_CONFIG.format(node=node, host=host, secret=secret, fsync=json.dumps(self.waits_for_fsync))
+            (self.directory / f"n{node}.toml").write_text(config)
+            self.start(node)
+        self.wait_until_ready()
+        members = [self.run(*self.garage(node), "node", "id", "--quiet").strip() for node in range(len(HOSTS))]
+        for node, member in enumerate(members):
+            for other in members[:node]:
+                self.run(*self.garage(node), "node", "connect", other)
+            self.run(*self.garage(0), "layout", "assign", "--zone=local", "--capacity=1TB", member.partition("@")[0])
+        self.run(*self.garage(0), "layout", "apply", "--version=1")
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while not all(self.has_layout(node) for node in range(len(HOSTS))):
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"the layout of Garage did not reach all nodes:\n{self.explain_failures()}")
+            time.sleep(0.1)
+        key_id = f"GK{secrets.token_hex(12)}"
+        key_secret = secrets.token_hex(32)
+        self.run(*self.garage(0), "key", "import", "--yes", key_id, key_secret)
+        self.run(*self.garage(0), "key", "allow", "--create-bucket", key_id)
+        return {"AWS_ACCESS_KEY_ID": key_id, "AWS_SECRET_ACCESS_KEY": key_secret}
+
+    def garage(self, node: int) -> list[str]:
+        # By default, Garage logs every request.
+        return [*self.with_environment("RUST_LOG=warn"), "garage", f"--config=n{node}.toml"]
+
+    def has_layout(self, node: int) -> bool:
+        health = json.loads(self.run(*self.garage(node), "json-api", "GetClusterHealth"))
+        return bool(health["storageNodesUp"] == len(HOSTS))
+
+    def command(self, node: int) -> Sequence[str | Path]:
+        return [*self.garage(node), "server"]
+
+    def is_ready(self, host: str) -> bool:
+        for port in (3900, 3901):
+            socket.create_connection((host, port), timeout=10).close()
+        return True
 
 
 class Cassandra(Cluster):

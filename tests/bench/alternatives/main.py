@@ -1,12 +1,13 @@
-"""Compares Quorate with Apache Cassandra under YCSB's core workloads, and with MinIO. Prints Markdown tables.
+"""Compares Quorate with MinIO and Garage, and with Apache Cassandra under YCSB's workloads. Prints Markdown tables.
 
-Both clusters run throughout, and take turns in short rounds, so that a noisy machine affects them alike.
+The clusters of a comparison run together, and take turns in short rounds, so that a noisy machine affects them alike.
+All of them run in a network namespace without a route to any other host.
 src/docs/reference/benchmarks.md describes the method.
 """
 
 import argparse
 import contextlib
-import itertools
+import fnmatch
 import json
 import os
 import signal
@@ -17,8 +18,20 @@ import time
 from pathlib import Path
 from statistics import median
 
-from clusters import HOSTS, Cassandra, Minio, Quorate
+from sites.namespaces import MARKER, restart_in_namespaces
 
+import objects
+from clusters import HOSTS, SETTLE_SECONDS, Cassandra, Quorate
+from report import bold_if, print_header, print_row, report_failures
+
+ROOT = Path(__file__).resolve().parents[3]
+# The device carries no traffic. It only provides an address outside loopback, which MinIO needs.
+NETWORK = """
+link set lo up
+tuntap add mode tun name unused
+address add 10.0.5.1/32 dev unused
+link set unused up
+"""
 APIS = ("CQL", "HTTP", "DynamoDB")
 # YCSB's proportions of reads, updates, read-modify-writes and inserts, and the `Keys` of Ycsb.java.
 WORKLOADS = {
@@ -31,40 +44,32 @@ WORKLOADS = {
     "Cold updates": ((0, 1, 0, 0), "COLD"),
     "Insert if absent": ((0, 0, 0, 1), "UNIQUE"),
 }
-# The operation, the size of an object in KiB, and the number of requests in flight.
-OBJECT_WORKLOADS = [
-    *((operation, kib, in_flight) for kib in (4, 64) for in_flight in (1, 64) for operation in ("put", "get")),
-    *((operation, 32 << 10, 1) for operation in ("put", "get")),
-]
+# The title of each setting of --fsync.
+MODES = {"wait": "Both wait for the fsync", "periodic": "Cassandra does not wait"}
 # The share of Cassandra's CPU time that its JIT compiler may still take when the warm-up ends.
 JIT_SHARE_MAX = 0.05
-# The time for the third replica to finish the writes of a round.
-SETTLE_SECONDS = 0.3
 # Requests per second while a node is killed. Every store must be far from saturated.
 FAILOVER_RATE = 500
 
 
-def print_row(*cells):
-    print("|", " | ".join(map(str, cells)), "|", flush=True)
+def row_name(workload):
+    return workload.lower().replace(" ", "-")
 
 
-def print_header(*names):
-    print()
-    print_row(*names)
-    print("|---" * len(names) + "|")
-
-
-def report_failures(cluster, workload, count):
-    """Prints the causes of failed requests, before later rounds displace their traces."""
-    if count:
-        print(f"{count} requests of {workload} failed:\n{cluster.explain_failures()}", file=sys.stderr)
+def always_waits(workload, api):
+    """Returns whether the workload has linearizable writes to Quorate, which wait for their fsync in every mode."""
+    mix, keys = WORKLOADS[workload]
+    return any(mix[1:]) and (api == "DynamoDB" or api == "HTTP" and keys == "UNIQUE")
 
 
 class Comparison:
     """Both clusters, and the one JVM that drives them."""
 
-    def __init__(self, stack, args, waits_for_fsync):
+    def __init__(self, stack, args, mode):
         self.args = args
+        self.mode = mode
+        self.workloads = [workload for workload in WORKLOADS if row_name(workload) in args.rows]
+        waits_for_fsync = mode == "wait"
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=args.dir))).resolve()
         self.quorate = stack.enter_context(contextlib.closing(Quorate(directory / "quorate", waits_for_fsync)))
         self.cassandra = stack.enter_context(contextlib.closing(Cassandra(directory / "cassandra", waits_for_fsync)))
@@ -108,39 +113,67 @@ class Comparison:
         for api in APIS:
             if self.measure(api, None)["failed"]:
                 raise RuntimeError(f"failed to load the records through {api}")
+        # The failover runs workload A.
+        workloads = self.workloads or ["A"]
         deadline = time.monotonic() + self.args.warmup
         results = []
         while time.monotonic() < deadline:
-            results += [self.measure("CQL", workload) for workload in WORKLOADS]
+            results += [self.measure("CQL", workload) for workload in workloads]
             # The compiler works in bursts, so one quiet pass proves little.
             share = jit_share(results[-6 * len(WORKLOADS) :])
             print(f"warming up: Cassandra's compiler takes {share:.0%} of its CPU time", file=sys.stderr)
             if share <= JIT_SHARE_MAX:
                 break
         for api in APIS[1:]:
-            for workload in WORKLOADS:
+            for workload in workloads:
                 self.measure(api, workload)
 
     def print_workloads(self):
-        results = {(workload, api): [] for workload in WORKLOADS for api in APIS}
+        """Measures the selected workloads, and returns the bars of their plot."""
+        results = {(workload, api): [] for workload in self.workloads for api in APIS}
         for _ in range(self.args.rounds):
             for (workload, api), rounds in results.items():
                 rounds.append(self.measure(api, workload))
-        print_header("Workload", "API", "Per second", "p99", "Server CPU", "Cassandra's over it", "Written", "Failed")
+        medians = {}
+        bars = []
+        print_header("Workload", "API", "Per second", "p99", "Server CPU", "Written", "Operations", "Failed")
         for (workload, api), rounds in results.items():
-            middle = {name: median(result[name] for result in rounds) for name in rounds[0]}
+            middle = medians[workload, api] = {name: median(result[name] for result in rounds) for name in rounds[0]}
             pairs = zip(results[workload, "CQL"], rounds, strict=True)
-            ratio = median(theirs["cpu"] / ours["cpu"] for theirs, ours in pairs)
+            middle["ratio"] = median(theirs["cpu"] / ours["cpu"] for theirs, ours in pairs)
             figures = f"{middle['rate']:,.0f}", f"{middle['p99']:.0f} ms", f"{middle['cpu'] * 1e6:,.0f} us"
-            failed = sum(result["failed"] for result in rounds)
-            print_row(workload, api, *figures, f"{ratio:.2f}", f"{middle['written']:,.0f} B", failed)
-        share = jit_share([result for workload in WORKLOADS for result in results[workload, "CQL"]])
+            counts = (f"{sum(result[name] for result in rounds):,}" for name in ("count", "failed"))
+            print_row(workload, api, *figures, f"{middle['written']:,.0f} B", *counts)
+            is_unequal = self.is_unequal(workload, api)
+            bars.append({"workload": workload, "api": api, "micros": middle["cpu"] * 1e6, "is_unequal": is_unequal})
+        self.print_summary(medians)
+        share = jit_share([result for workload in self.workloads for result in results[workload, "CQL"]])
         verdict = "warm" if share <= JIT_SHARE_MAX else "**not warm**, which flatters Quorate"
         print(f"\nCassandra was {verdict}: its compiler took {share:.0%} of its CPU time, and is not charged.")
         print_header("Store", "Memory per node", "Disk per node, with logs")
         for cluster in (self.cassandra, self.quorate):
             sizes = cluster.memory_mib_per_node(), cluster.disk_mib_per_node()
             print_row(type(cluster).__name__, *(f"{size:,.0f} MiB" for size in sizes))
+        return bars
+
+    def is_unequal(self, workload, api):
+        """Returns whether Quorate waits for the fsync while Cassandra does not."""
+        return self.mode == "periodic" and always_waits(workload, api)
+
+    def print_summary(self, medians):
+        """Prints the table of the manual."""
+        ours = APIS[1:]
+        names = [MODES[self.mode], "Cassandra, per second", *ours, "Cassandra's CPU over HTTP's", "Over DynamoDB's"]
+        print_header(*names, *(["Waits anyway"] if self.mode == "periodic" else []))
+        for workload in self.workloads:
+            theirs = medians[workload, "CQL"]["rate"]
+            rates = [medians[workload, api]["rate"] for api in ours]
+            ratios = [medians[workload, api]["ratio"] for api in ours]
+            cells = [bold_if(rate < theirs, f"{rate:,.0f}") for rate in rates]
+            cells += [bold_if(ratio < 1, f"{ratio:.2f}") for ratio in ratios]
+            if self.mode == "periodic":
+                cells.append(", ".join(api for api in ours if self.is_unequal(workload, api)))
+            print_row(workload, f"{theirs:,.0f}", *cells)
 
     def print_failover(self):
         print_header("A, while a node is killed", "Per second", "p99", "Slowest", "Server CPU", "Failed", "Restart")
@@ -164,76 +197,80 @@ class Comparison:
             print_row(api, *figures, f"{cpu / result['count'] * 1e6:,.0f} us", result["failed"], restart)
 
 
-def measure_objects(args, cluster, credentials, workload):
-    """Runs one round of our own load generator. The result has the median time and the server CPU in milliseconds."""
-    operation, kib, in_flight = workload
-    options = [f"--endpoint={','.join(cluster.s3_endpoints)}", f"--table=objects-{kib}", f"--mix={operation}"]
-    options += [f"--value-size={kib << 10}", f"--in-flight={in_flight}", f"--keys={4 if kib > 1024 else 256}"]
-    options += [f"--duration={args.seconds:.0f}s", "--warmup=0s", "--timeout=30s", "--json"]
-    command = [args.program, "bench", "run", "--api=s3", *options]
-    with subprocess.Popen(command, env=credentials, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as load:
-        # The generator writes all objects first.
-        log = list(itertools.takewhile(lambda line: "measurement started" not in line, load.stderr))
-        before = cluster.counters()["cpu"]
-        report, errors = load.communicate()
-    if load.returncode != 0:
-        raise RuntimeError(f"the load generator failed: {''.join(log)}{errors}")
-    time.sleep(SETTLE_SECONDS)
-    [run] = json.loads(report)["runs"]
-    totals = run["operations"]["all"]
-    return {
-        "rate": totals["count"] / run["seconds"],
-        "time": median(micros for micros, count in totals["latency"] for _ in range(count)) / 1e3,
-        "cpu": (cluster.counters()["cpu"] - before) / totals["count"] * 1e3,
-        "failed": sum(totals["errors"].values()),
-    }
-
-
-def print_objects(args):
-    with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=args.dir))).resolve()
-        minio = stack.enter_context(contextlib.closing(Minio(directory / "minio", True)))
-        quorate = stack.enter_context(contextlib.closing(Quorate(directory / "quorate", True)))
-        credentials = {minio: minio.create(), quorate: quorate.create(str(args.program))}
-        print_header("Request", "KiB", "In flight", "Store", "Per second", "Median time", "Server CPU", "Failed")
-        for workload in OBJECT_WORKLOADS:
-            results = {cluster: [] for cluster in credentials}
-            for _ in range(args.rounds):
-                for cluster, rounds in results.items():
-                    rounds.append(measure_objects(args, cluster, credentials[cluster], workload))
-                    report_failures(cluster, workload, rounds[-1]["failed"])
-            for cluster, rounds in results.items():
-                middle = {name: median(result[name] for result in rounds) for name in rounds[0]}
-                figures = f"{middle['rate']:,.0f}", f"{middle['time']:.2f} ms", f"{middle['cpu']:.3f} ms"
-                print_row(*workload, type(cluster).__name__, *figures, sum(result["failed"] for result in rounds))
-
-
 def jit_share(results):
     return sum(it["jit"] * it["count"] for it in results) / sum((it["jit"] + it["cpu"]) * it["count"] for it in results)
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
+def parse_arguments():
+    peers = [*objects.PEERS, "cassandra"]
+    ycsb_rows = [*map(row_name, WORKLOADS), "failover"]
+    rows = [*objects.ROWS, *ycsb_rows]
+    parser = argparse.ArgumentParser(description=__doc__, epilog=f"rows: {', '.join(rows)}")
     parser.add_argument("program", type=lambda path: Path(path).resolve(), help="the quorate executable")
-    parser.add_argument("jars", type=lambda path: Path(path).resolve(), help="the result of `.ci/deps cassandra-path`")
-    parser.add_argument("--fsync", choices=("wait", "periodic"), help="measure only one mode")
-    parser.add_argument("--rounds", type=int, default=9, help="rounds of each workload and API")
-    parser.add_argument("--seconds", type=float, default=3, help="length of a round")
+    parser.add_argument("--peers", nargs="+", choices=peers, default=peers, help="compare only with these")
+    parser.add_argument("--rows", nargs="+", default=["*"], help="measure only the rows that match these patterns")
+    parser.add_argument("--fsync", choices=MODES, help="measure only one mode of Cassandra")
+    parser.add_argument("--rounds", type=int, default=9, help="rounds of each row and store")
+    parser.add_argument("--seconds", type=int, default=3, help="length of a round")
     parser.add_argument("--warmup", type=float, default=1200, help="longest warm-up of Cassandra, in seconds")
     parser.add_argument("--dir", default="/var/tmp", help="directory on the disk under test")
     args = parser.parse_args()
     if args.rounds < 1 or args.seconds < 1:
         parser.error("--rounds and --seconds must be at least 1")
+    if not os.access(args.program, os.X_OK):
+        parser.error(f"{args.program} is not an executable")
+    rows_of = {peer: ycsb_rows if peer == "cassandra" else list(objects.ROWS) for peer in args.peers}
+    offered = [row for row in rows if any(row in names for names in rows_of.values())]
+    for pattern in args.rows:
+        if not fnmatch.filter(offered, pattern):
+            parser.error(f"no row of these peers matches {pattern}; choose from {', '.join(offered)}")
+    args.rows = [row for row in offered if any(fnmatch.fnmatch(row, pattern) for pattern in args.rows)]
+    if "cold-updates" in args.rows and "inserts" not in args.rows:
+        parser.error("cold-updates changes the records of inserts; select both")
+    args.peers = [peer for peer, names in rows_of.items() if set(names) & set(args.rows)]
+    # A partial run must not replace the plot of the manual.
+    args.draws_plot = not args.fsync and all(row_name(workload) in args.rows for workload in WORKLOADS)
+    return args
+
+
+def install_dependencies(args):
+    """Installs what the selected peers need."""
+    # The suite `sites` needs the same tools for its namespaces.
+    names = {"sites", *(peer.removesuffix("-tls") for peer in args.peers), *(["plots"] if args.draws_plot else [])}
+    for name in sorted(names):
+        subprocess.run([ROOT / ".ci/deps", name], stdout=sys.stderr, check=True)
+
+
+def compare_with_cassandra(args):
+    panels = {}
+    for mode in [args.fsync] if args.fsync else MODES:
+        print(f"\n### {MODES[mode]}")
+        with contextlib.ExitStack() as stack:
+            comparison = Comparison(stack, args, mode)
+            comparison.warm_up()
+            if comparison.workloads:
+                panels[MODES[mode]] = comparison.print_workloads()
+            if "failover" in args.rows:
+                comparison.print_failover()
+    if args.draws_plot:
+        # Only Debian's Python has matplotlib.
+        plot = ["/usr/bin/python3", "-B", Path(__file__).with_name("plot.py"), ROOT / "src/docs/images/cassandra.png"]
+        subprocess.run(plot, input=json.dumps(panels), text=True, check=True)
+
+
+def main():
+    args = parse_arguments()
+    # The namespace cannot reach a package registry.
+    if MARKER not in os.environ:
+        install_dependencies(args)
+    args.jars = Path(subprocess.check_output([ROOT / ".ci/deps", "cassandra-path"], text=True).strip())
+    restart_in_namespaces()
+    subprocess.run(["ip", "-batch", "-"], input=NETWORK, text=True, check=True)
     # Exit through the handlers that stop the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    print_objects(args)
-    for mode in [args.fsync] if args.fsync else ["wait", "periodic"]:
-        print(f"\n### {'Both wait' if mode == 'wait' else 'Neither waits'} for the fsync")
-        with contextlib.ExitStack() as stack:
-            comparison = Comparison(stack, args, mode == "wait")
-            comparison.warm_up()
-            comparison.print_workloads()
-            comparison.print_failover()
+    objects.compare(args)
+    if "cassandra" in args.peers:
+        compare_with_cassandra(args)
 
 
 if __name__ == "__main__":
