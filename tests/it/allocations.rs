@@ -1,4 +1,4 @@
-//! The number of allocations that three nodes make for each main request.
+//! The number of allocations that three nodes make for each main request, and their size for a large object.
 //!
 //! A change of 2% in CPU time is lost in the noise, but a count is not. The nodes run in this process, which must run
 //! no other test. The client repeats one request at a time without allocating, and the median hides background work.
@@ -16,6 +16,7 @@ use quorate_server::node::dev::{self, DevCluster, DevOptions};
 use rustix::process::{Signal, getpid, kill_process};
 use serde_json::{Value, json};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+use xxhash_rust::xxh3::xxh3_64;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -31,6 +32,9 @@ const LIMITS: [(&str, usize); 8] = [
     ("Query", 400),
     ("S3 put", 340),
 ];
+/// The highest number of bytes that a large S3 put allocates per hundred of its own. Each copy adds a hundred.
+const LARGE_PUT_PERCENT_MAX: usize = 750;
+const LARGE_PUT_BYTES: usize = 5 << 20;
 /// The number of keys per request. They have different first owners, so their requests are forwarded or not.
 const KEYS: usize = 12;
 const ROUNDS: usize = 15;
@@ -127,6 +131,21 @@ impl Client {
         let mut counts: Vec<usize> = (0..10 + ROUNDS).map(|number| Self::count(&round(number))).skip(10).collect();
         *counts.select_nth_unstable(ROUNDS / 2).1
     }
+
+    /// Returns the median of the bytes that all threads allocate for a large S3 put, in percent of its size.
+    fn large_put_percent(&self) -> usize {
+        // A chunk that can be compressed takes further buffers.
+        let word = |number: usize| format!("{:016x}", xxh3_64(&number.to_le_bytes()));
+        let body = (0..LARGE_PUT_BYTES / 16).map(word).collect::<Vec<_>>().concat();
+        let percent = |round| {
+            let request = self.s3_put(&format!("/objects/large{round}"), &body);
+            let before = ALLOCATOR.stats().bytes_allocated;
+            Self::count(&[request]);
+            (ALLOCATOR.stats().bytes_allocated - before) * 100 / LARGE_PUT_BYTES
+        };
+        let mut percents: Vec<usize> = (0..ROUNDS).map(percent).collect();
+        *percents.select_nth_unstable(ROUNDS / 2).1
+    }
 }
 
 #[test]
@@ -167,8 +186,10 @@ fn main_requests_stay_within_their_allocations() {
     client.median("PutItem");
 
     let counts = LIMITS.map(|(name, limit)| (name, client.median(name), limit));
+    let percent = client.large_put_percent();
     kill_process(getpid(), Signal::TERM).unwrap();
     nodes.join().unwrap();
-    println!("request, allocations, limit: {counts:?}");
+    println!("request, allocations, limit: {counts:?}; a large put allocates {percent}% of its size");
+    assert!(percent <= LARGE_PUT_PERCENT_MAX, "a large put is copied more often than before: {percent}%");
     assert!(counts.iter().all(|(_, count, limit)| count <= limit), "a request allocates more than before: {counts:?}");
 }

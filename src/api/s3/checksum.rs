@@ -12,8 +12,8 @@ use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::CrcAlgorithm;
+use fast_md5::Md5;
 use futures_util::TryStreamExt as _;
-use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use quorate_model::objects::{ByteSource, ChecksumType, ObjectDigest, ObjectLabels};
 
@@ -212,12 +212,17 @@ fn compare(name: &str, expected: &str, found: &str) -> S3Result<()> {
 pub(super) struct BodyHasher(Arc<Mutex<HasherState>>);
 
 /// The running checksums and byte count of an S3 request body.
-#[derive(Default)]
 struct HasherState {
     md5: Md5,
     /// The header and the state of each checksum.
     checksums: Vec<(&'static str, ChecksumHasher)>,
     bytes: u64,
+}
+
+impl HasherState {
+    fn new(checksums: Vec<(&'static str, ChecksumHasher)>) -> Self {
+        Self { md5: Md5::new(), checksums, bytes: 0 }
+    }
 }
 
 /// The state of one checksum.
@@ -264,7 +269,7 @@ impl BodyHasher {
         let has = |name: &str| declared.algorithm == Some(name) || algorithms.contains(&name);
         let selected = ALGORITHMS.into_iter().filter(|(name, _)| has(name));
         let checksums = selected.map(|(name, header)| (header, ChecksumHasher::new(name))).collect();
-        Self(Arc::new(Mutex::new(HasherState { md5: Md5::new(), checksums, bytes: 0 })))
+        Self(Arc::new(Mutex::new(HasherState::new(checksums))))
     }
 
     /// Returns a stream that hashes `body` as it is read.
@@ -284,7 +289,7 @@ impl BodyHasher {
 
     /// Verifies the body against its declared length and checksums, and returns its ETag and checksums.
     pub(super) fn finish(&self, declared: &ExpectedChecksums) -> io::Result<ObjectDigest> {
-        let state = std::mem::take(&mut *self.0.lock());
+        let state = std::mem::replace(&mut *self.0.lock(), HasherState::new(Vec::new()));
         let md5 = state.md5.finalize();
         let headers = state.checksums.into_iter().map(|(header, state)| (header.to_owned(), state.finish())).collect();
         declared.verify(state.bytes, &md5, &headers).map_err(io::Error::other)?;
@@ -298,7 +303,7 @@ pub(super) fn multipart_etag<'a>(etags: impl ExactSizeIterator<Item = &'a str>) 
     let count = etags.len();
     for etag in etags {
         // The parts of an unfinished restore have no MD5, so hash the text of their ETag instead.
-        md5.update(hex::decode(etag).unwrap_or_else(|_| etag.as_bytes().to_vec()));
+        md5.update(&hex::decode(etag).unwrap_or_else(|_| etag.as_bytes().to_vec()));
     }
     format!("{}-{count}", hex::encode(md5.finalize()))
 }
@@ -344,6 +349,20 @@ mod tests {
     }
 
     #[test]
+    fn etag_matches_another_md5_for_any_length_and_split() {
+        let body: Vec<u8> = (0..=u8::MAX).rev().step_by(3).cycle().take(260).collect();
+        let declared = ExpectedChecksums::default();
+        for length in 0..=body.len() {
+            let expected = hex::encode(<md5::Md5 as md5::Digest>::digest(&body[..length]));
+            for piece_bytes in [1, 55, 64, 65, 260] {
+                let hasher = BodyHasher::new(&declared);
+                body[..length].chunks(piece_bytes).for_each(|piece| hasher.update(piece));
+                assert_eq!(hasher.finish(&declared).unwrap().etag, expected, "{length} in pieces of {piece_bytes}");
+            }
+        }
+    }
+
+    #[test]
     fn sha_checksums_have_their_known_values() {
         verify(&[("x-amz-checksum-sha1", "qvTGHdzF6KLavt4PO0gs2a6pQ00=")]).unwrap();
         verify(&[("x-amz-checksum-sha256", "LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=")]).unwrap();
@@ -355,8 +374,8 @@ mod tests {
         let part = "5d41402abc4b2a76b9719d911017c592";
         let etag = multipart_etag([part, part].into_iter());
         let mut md5 = Md5::new();
-        md5.update(hex::decode(part).unwrap());
-        md5.update(hex::decode(part).unwrap());
+        md5.update(&hex::decode(part).unwrap());
+        md5.update(&hex::decode(part).unwrap());
         assert_eq!(etag, format!("{}-2", hex::encode(md5.finalize())));
     }
 }

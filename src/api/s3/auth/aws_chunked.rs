@@ -154,13 +154,27 @@ impl AwsChunkedDecoder {
         let signature = extension.strip_prefix(b";chunk-signature=").and_then(|rest| rest.strip_suffix(b"\r\n"));
         let signature = signature.filter(|signature| signature.len() == 64);
         let signature = signature.ok_or_else(|| malformed("each chunk needs a chunk-signature of 64 digits"))?;
+        let data = self.read_whole_chunk().await?;
+        let verifier = self.verifier.as_mut().expect("the body is signed");
+        verifier.verify_chunk(&data, &String::from_utf8_lossy(signature))?;
+        Ok(data)
+    }
+
+    /// Returns the rest of the current chunk, whose size the caller has checked. It is copied only if it spans pieces.
+    async fn read_whole_chunk(&mut self) -> S3Result<Bytes> {
+        let first = self.read_data().await?.unwrap_or_default();
+        let left = self.chunk_left.and_then(|left| usize::try_from(left).ok()).unwrap_or(0);
+        if left == 0 {
+            // This checks the end of the chunk.
+            return self.read_data().await.map(|_| first);
+        }
         // A list of the pieces would take far more memory than their bytes if the sender made them tiny.
-        let mut data = Vec::new();
+        let mut data = Vec::with_capacity(first.len() + left);
+        data.extend_from_slice(&first);
+        drop(first);
         while let Some(piece) = self.read_data().await? {
             data.extend_from_slice(&piece);
         }
-        let verifier = self.verifier.as_mut().expect("the body is signed");
-        verifier.verify_chunk(&data, &String::from_utf8_lossy(signature))?;
         Ok(data.into())
     }
 
@@ -218,6 +232,24 @@ mod tests {
             let (pieces, trailers) = read(body, 13, size).await.unwrap();
             assert!(pieces.concat() == b"hello world!!" && pieces.iter().all(|piece| piece.len() <= size));
             assert_eq!(trailers.get().unwrap()["x-amz-checksum-crc32"], "ffff");
+        }
+    }
+
+    #[tokio::test]
+    async fn whole_chunk_is_copied_only_if_it_spans_pieces() {
+        let body = Bytes::from("hello\r\n");
+        for cut in 0..=body.len() {
+            let mut decoder = AwsChunkedDecoder {
+                body: stream::iter([Ok(body.slice(..cut)), Ok(body.slice(cut..))]).boxed().fuse(),
+                received: Bytes::new(),
+                verifier: None,
+                chunk_left: Some(5),
+                trailers: Trailers::default(),
+            };
+            let data = decoder.read_whole_chunk().await.unwrap();
+            assert_eq!(data, "hello");
+            assert_eq!(data.as_ptr() != body.as_ptr(), (1..5).contains(&cut), "cut at {cut}");
+            assert!(!decoder.fill().await.unwrap(), "the end of the chunk is consumed");
         }
     }
 

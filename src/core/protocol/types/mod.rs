@@ -1,6 +1,7 @@
 //! Basic types (addresses, IDs, times and quorums) and their limits.
 
 mod address;
+pub mod alignment;
 mod durability;
 mod excerpt;
 mod expiry;

@@ -10,6 +10,7 @@ use crate::purge::PurgeEpoch;
 use crate::register::ReceiptKey;
 use crate::ring::LayoutId;
 use crate::types::Address;
+use crate::types::alignment::{DIRECT_BYTES_MIN, aligned_buffer};
 
 /// The size of a frame header in bytes, including the length field.
 pub const HEADER_BYTES: usize = 36;
@@ -351,14 +352,14 @@ impl FrameDecoder {
         let large = self.partial_frame_bytes().filter(|frame_bytes| *frame_bytes > LARGE_FRAME_BYTES);
         let missing = large.map(|frame_bytes| frame_bytes - self.buffer.len()).filter(|missing| *missing < total);
         let mut frame_end = large.zip(missing);
-        self.reserve(missing.unwrap_or(total));
+        self.reserve(missing.unwrap_or(total), chunks.first().map_or(&[], AsRef::as_ref));
         for mut chunk in chunks.iter().map(AsRef::as_ref) {
             if let Some((frame_bytes, missing)) = frame_end
                 && let Some(end) = chunk.split_off(..frame_bytes - self.buffer.len())
             {
                 self.append(end);
                 self.finished = Some(std::mem::take(&mut self.buffer).freeze());
-                self.reserve(total - missing);
+                self.reserve(total - missing, chunk);
                 frame_end = None;
             }
             self.append(chunk);
@@ -372,14 +373,23 @@ impl FrameDecoder {
     }
 
     /// Reserves space for `bytes` more bytes, and for the rest of a partial frame so that it is not copied as it grows.
-    fn reserve(&mut self, bytes: usize) {
+    /// `next` is the start of those bytes.
+    ///
+    /// A frame that is large enough for direct I/O ends on a page boundary. A full chunk of an object is the end of its
+    /// frame and a whole number of pages, so it also starts on one.
+    fn reserve(&mut self, bytes: usize, next: &[u8]) {
         let bytes = bytes.saturating_sub(self.to_discard);
         if self.buffer.capacity() - self.buffer.len() >= bytes {
             return;
         }
-        let rest = self.partial_frame_bytes().map_or(0, |frame_bytes| frame_bytes - self.buffer.len());
+        let front = if self.buffer.is_empty() { next.get(self.to_discard..).unwrap_or_default() } else { &self.buffer };
+        let frame_bytes = self.declared_bytes(front).unwrap_or(0);
         // `BytesMut::reserve` would double the buffer, and never allocates less than its original capacity.
-        let mut buffer = BytesMut::with_capacity(self.buffer.len() + bytes.max(rest));
+        let capacity = frame_bytes.max(self.buffer.len() + bytes);
+        let mut buffer = match frame_bytes {
+            DIRECT_BYTES_MIN.. => aligned_buffer(capacity, frame_bytes),
+            _ => BytesMut::with_capacity(capacity),
+        };
         buffer.extend_from_slice(&self.buffer);
         self.allocated = buffer.capacity();
         self.buffer = buffer;
@@ -437,10 +447,14 @@ impl FrameDecoder {
         if self.finished.is_some() {
             return None;
         }
-        let length = self.buffer.get(..LENGTH_BYTES)?.get_u32();
+        self.declared_bytes(&self.buffer).filter(|frame_bytes| self.buffer.len() < *frame_bytes)
+    }
+
+    /// Returns the total size of the frame that starts with `front`, if that includes the length field.
+    fn declared_bytes(&self, front: &[u8]) -> Option<usize> {
+        let length = front.get(..LENGTH_BYTES)?.get_u32();
         // Reserve nothing for an oversized frame, which `next_frame` rejects.
-        let frame_bytes = LENGTH_BYTES + usize::try_from(length).ok().filter(|length| *length <= self.limit)?;
-        (self.buffer.len() < frame_bytes).then_some(frame_bytes)
+        Some(LENGTH_BYTES + usize::try_from(length).ok().filter(|length| *length <= self.limit)?)
     }
 
     /// Discards the partially received frame and returns its header. The rest of the frame is skipped as it arrives.

@@ -5,8 +5,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ring::{Layout, LayoutId, RingParameters, Roster};
+use crate::types::alignment::is_aligned;
 use crate::types::{ActorId, Address, ClusterId, Consistency, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
-use crate::version::{Dot, RequestFingerprint, Version, WriteOrigin};
+use crate::version::{Dot, RequestFingerprint, Siblings, Version, VersionVector, WriteOrigin};
 
 fn any_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), range).prop_map(Bytes::from)
@@ -345,6 +346,32 @@ fn large_frame_is_not_copied_when_the_next_one_arrives_with_its_end() {
     assert_eq!(first.body.as_ptr().addr(), address + HEADER_BYTES);
     assert_eq!([Some(first), decoder.next_frame().unwrap()], [Some(frame(1)), Some(frame(2))]);
     assert!(!decoder.is_mid_frame());
+}
+
+#[test]
+fn replicated_chunk_is_buffered_once_and_aligned_for_direct_io() {
+    let address = Address::new(Bytes::from_static(b"t"), Bytes::from_static(b"k"), Bytes::new()).unwrap();
+    let dot = Dot::new(ActorId::new(1), 1);
+    let version = Version::new(dot, Hlc::ZERO, WriteOrigin::new(WriteId::new(1), 0), vec![7; 1 << 20].into());
+    let item = Siblings::from_parts(VersionVector::new(), vec![version]).unwrap();
+    let frame = MergeRequest::encode_frame(Header::new(Kind::Merge, 1, 5, LayoutId::default()), &address, &item);
+    let stream = [frame.clone(), frame].concat();
+    for read_bytes in [6_000, 200_000] {
+        let mut decoder = FrameDecoder::new(2 << 20);
+        let mut buffers = Vec::new();
+        let mut frames = Vec::new();
+        for read in stream.chunks(read_bytes) {
+            decoder.extend_chunks(&read.chunks(6_500).collect::<Vec<_>>());
+            frames.extend(decoder.next_frame().unwrap());
+            buffers.extend(decoder.is_mid_frame().then(|| decoder.buffer_address()));
+        }
+        buffers.dedup();
+        assert_eq!((frames.len(), buffers.len()), (2, 2));
+        for frame in frames {
+            let received = Siblings::decode(&MergeRequest::decode(frame.body).unwrap().record).unwrap();
+            assert!(received == item && is_aligned(&received.versions()[0].value));
+        }
+    }
 }
 
 /// Regression test: a node grew from 74 to 533 MiB in six seconds, because stalled 100-byte requests pinned the buffers

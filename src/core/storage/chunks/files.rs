@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use quorate_protocol::replica::{ChunkDir, ChunkFile, FileName, ReadError, UnreadableCopy};
+use quorate_protocol::types::alignment::{DIRECT_ALIGNMENT, DIRECT_BYTES_MIN, aligned_buffer, is_aligned};
 use quorate_protocol::types::{Histogram, PartitionId, Seconds};
 use rustix::fs::{Mode, OFlags};
 
@@ -30,10 +31,6 @@ const DROPPED_PREFIX: &str = "dropped-";
 pub(super) const QUARANTINE_PREFIX: &str = "quarantine-";
 /// The number of I/O errors that are all logged. Later ones are logged ever more rarely.
 const LOGGED_ERRORS_MAX: u64 = 16;
-/// The size from which a file bypasses the page cache. A smaller one is often a whole object, which is read soon.
-const DIRECT_BYTES_MIN: usize = 512 * 1024;
-/// The alignment of the memory and the length of a direct write, which suits the sectors of all common disks.
-const DIRECT_ALIGNMENT: usize = 4_096;
 
 /// The chunk files of a node, shared by the threads that access them.
 #[derive(Debug)]
@@ -463,11 +460,12 @@ fn write_contents(file: &File, contents: &[u8]) -> io::Result<()> {
     let mut written = 0;
     if contents.len() >= DIRECT_BYTES_MIN && rustix::fs::fcntl_setfl(file, OFlags::DIRECT).is_ok() {
         let blocks = &contents[..contents.len() - contents.len() % DIRECT_ALIGNMENT];
-        let mut buffer: Vec<u8> = Vec::with_capacity(DIRECT_ALIGNMENT + blocks.len());
-        let padding = buffer.as_ptr().addr().wrapping_neg() % DIRECT_ALIGNMENT;
-        buffer.resize(padding, 0);
-        buffer.extend_from_slice(blocks);
-        match file.write_all_at(&buffer[padding..], 0) {
+        let copy = (!is_aligned(blocks)).then(|| {
+            let mut buffer = aligned_buffer(blocks.len(), 0);
+            buffer.extend_from_slice(blocks);
+            buffer
+        });
+        match file.write_all_at(copy.as_deref().unwrap_or(blocks), 0) {
             Ok(()) => written = blocks.len(),
             // The file system needs another alignment.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
@@ -528,13 +526,17 @@ mod tests {
 
     /// Memory-backed file systems refuse direct I/O, or only pretend to support it.
     #[test]
-    fn contents_of_any_length_are_written_with_or_without_direct_io() {
-        let contents: Vec<u8> = (0..=u8::MAX).cycle().take(2 * DIRECT_BYTES_MIN + 251).skip(1).collect();
+    fn contents_of_any_length_and_alignment_are_written_with_or_without_direct_io() {
+        let mut buffer = aligned_buffer(3 * DIRECT_BYTES_MIN, 0);
+        buffer.extend((0..251_u8).cycle().take(3 * DIRECT_BYTES_MIN));
         for directory in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
-            for length in [DIRECT_BYTES_MIN - 1, DIRECT_BYTES_MIN, DIRECT_BYTES_MIN + 1, contents.len()] {
-                let path = directory.path().join(length.to_string());
-                write_contents(&File::create_new(&path).unwrap(), &contents[..length]).unwrap();
-                assert!(fs::read(&path).unwrap() == contents[..length], "{}", path.display());
+            for length in [DIRECT_BYTES_MIN - 1, DIRECT_BYTES_MIN, DIRECT_BYTES_MIN + 1, 2 * DIRECT_BYTES_MIN + 250] {
+                for start in [0, 1] {
+                    let path = directory.path().join(format!("{start}-{length}"));
+                    let contents = &buffer[start..start + length];
+                    write_contents(&File::create_new(&path).unwrap(), contents).unwrap();
+                    assert!(fs::read(&path).unwrap() == contents, "{}", path.display());
+                }
             }
         }
     }

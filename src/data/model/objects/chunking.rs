@@ -5,6 +5,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::Fuse;
 use futures_util::{Stream, StreamExt as _};
+use quorate_protocol::types::alignment::aligned_buffer;
 
 use super::extent::CHUNK_BYTES;
 
@@ -22,14 +23,16 @@ pub(super) struct Chunker<S> {
     source: Fuse<S>,
     pending: Bytes,
     chunk: BytesMut,
+    /// Whether the stream has exceeded [`SMALL_BYTES_MAX`].
+    is_large: bool,
 }
 
-/// The size in bytes above which a chunk's buffer is grown to the full chunk size in one step.
-const PREALLOCATE_THRESHOLD: usize = 64 * 1024;
+/// The size of a stream above which each chunk gets a buffer of the full size, which is aligned for direct I/O.
+const SMALL_BYTES_MAX: usize = 64 * 1024;
 
 impl<S: ByteSource> Chunker<S> {
     pub(super) fn new(source: S) -> Self {
-        Self { source: source.fuse(), pending: Bytes::new(), chunk: BytesMut::new() }
+        Self { source: source.fuse(), pending: Bytes::new(), chunk: BytesMut::new(), is_large: false }
     }
 
     /// Returns the next chunk, or `None` at the end of the stream. Only the last chunk can be short.
@@ -45,8 +48,12 @@ impl<S: ByteSource> Chunker<S> {
                 continue;
             }
             let taken = self.pending.split_to(self.pending.len().min(CHUNK_BYTES - self.chunk.len()));
-            if self.chunk.len() + taken.len() > PREALLOCATE_THRESHOLD {
-                self.chunk.reserve(CHUNK_BYTES - self.chunk.len());
+            if self.chunk.capacity() < CHUNK_BYTES
+                && (self.is_large || self.chunk.len() + taken.len() > SMALL_BYTES_MAX)
+            {
+                let start = std::mem::replace(&mut self.chunk, aligned_buffer(CHUNK_BYTES, 0));
+                self.chunk.extend_from_slice(&start);
+                self.is_large = true;
             }
             self.chunk.extend_from_slice(&taken);
         }
@@ -58,6 +65,7 @@ impl<S: ByteSource> Chunker<S> {
 mod tests {
     use futures_util::{FutureExt as _, stream};
     use proptest::prelude::*;
+    use quorate_protocol::types::alignment::is_aligned;
 
     use super::*;
 
@@ -90,6 +98,7 @@ mod tests {
             }
             let expected: Vec<&[u8]> = content.chunks(CHUNK_BYTES).collect();
             prop_assert!(actual.iter().eq(expected));
+            prop_assert!(total <= SMALL_BYTES_MAX || actual.iter().all(|chunk| is_aligned(chunk)));
         }
     }
 }
