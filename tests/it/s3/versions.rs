@@ -107,16 +107,19 @@ fn acknowledged_versions_survive_crashes_and_gc_and_leave_nothing_once_deleted()
     s3.cluster.as_admin("cluster set purge_after=3s --allow-repeated-writes").expect_code(0);
 
     // Object GC abandons the uploads that the crashes have left after a week at most, and then waits for readers.
-    let later = 8 * 24 * HOUR;
+    let mut later = 8 * 24 * HOUR;
     skip_time(&mut s3, later);
     wait_for_items(&s3, OBJECTS_TABLE, 1);
-    let due = list_items(&s3, OBJECT_GC_TABLE);
-    let later = later + 2 * HOUR;
-    skip_time(&mut s3, later);
-    // The queue need not be empty yet: a collector postpones a check if another one has just changed the same head.
-    wait_for_slowly("the due checks have run", || {
-        list_items(&s3, OBJECT_GC_TABLE).into_iter().find(|record| due.contains(record)).map_or(Ok(()), Err)
-    });
+    // The check of a shared upload only schedules those of its unreferenced extents.
+    for _ in 0..2 {
+        let due = list_items(&s3, OBJECT_GC_TABLE);
+        later += 2 * HOUR;
+        skip_time(&mut s3, later);
+        // The queue need not be empty yet: a collector postpones a check if another one has just changed the same head.
+        wait_for_slowly("the due checks have run", || {
+            list_items(&s3, OBJECT_GC_TABLE).into_iter().find(|record| due.contains(record)).map_or(Ok(()), Err)
+        });
+    }
     wait_for_chunks(&s3, PUTS / 2);
     let clock = format!("LD_PRELOAD={} WALL_CLOCK_AHEAD={later}", clock_shim(&s3.cluster));
     s3.run_script_with(&format!("{clock} STEP=delete"), SCRIPT);

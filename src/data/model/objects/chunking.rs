@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream::Fuse;
 use futures_util::{Stream, StreamExt as _};
 use quorate_protocol::types::alignment::aligned_buffer;
+use quorate_protocol::types::limits::CHUNK_VALUE_BYTES_MAX;
 
 use super::extent::CHUNK_BYTES;
 
@@ -51,7 +52,8 @@ impl<S: ByteSource> Chunker<S> {
             if self.chunk.capacity() < CHUNK_BYTES
                 && (self.is_large || self.chunk.len() + taken.len() > SMALL_BYTES_MAX)
             {
-                let start = std::mem::replace(&mut self.chunk, aligned_buffer(CHUNK_BYTES, 0));
+                // The trailer of a shared upload must fit too.
+                let start = std::mem::replace(&mut self.chunk, aligned_buffer(CHUNK_VALUE_BYTES_MAX, 0));
                 self.chunk.extend_from_slice(&start);
                 self.is_large = true;
             }

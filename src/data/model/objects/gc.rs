@@ -152,7 +152,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             name: upload.name.clone(),
             upload: upload.id,
             versions: VersionSearch::Since(upload.version_floor),
-            cause: if upload.is_shared() { GcCause::AbandonedShared } else { GcCause::Abandoned },
+            cause: GcCause::Abandoned,
             chunks: upload.reserved,
             multipart: upload.multipart.is_some(),
             created: self.items.start_time().as_millis(),
@@ -198,8 +198,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let action = match (grace_end.max(self.read_lease_end(gc_record.upload).await?), gc_record.cause) {
             (Some(until), _) if until > self.items.expiry_time() => GcAction::Wait(until),
             (_, GcCause::Replaced) => self.decide_replaced(bucket, gc_record).await?,
+            (_, GcCause::Abandoned) if gc_record.name.is_empty() => self.decide_shared(bucket, gc_record).await?,
             (_, GcCause::Abandoned) => self.decide_abandoned(bucket, gc_record).await?,
-            (_, GcCause::AbandonedShared) => self.decide_shared(bucket, gc_record).await?,
         };
         let collected = match action {
             GcAction::Collect => self.delete_upload_data(bucket, gc_record).await?,

@@ -88,8 +88,6 @@ pub enum GcCause {
     /// The upload was aborted, or its writer has been inactive for too long. A completed multipart upload has this
     /// cause too, for the parts that it has omitted.
     Abandoned,
-    /// The writer of a shared upload has not released it. The record has no name, and its `chunks` count the extents.
-    AbandonedShared,
 }
 
 /// The versions among which object GC looks for a reference to an upload. An object can have millions.
@@ -104,7 +102,7 @@ pub enum VersionSearch {
 /// A stored marker that schedules the chunks of an upload for a garbage collection check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcRecord {
-    /// The name of the object that the upload was for.
+    /// The name of the object that the upload was for. It is empty for a shared upload, whose `chunks` count extents.
     pub name: String,
     /// The upload's ID.
     pub upload: u128,
@@ -126,10 +124,8 @@ impl GcRecord {
     #[must_use]
     pub const fn first_due(&self, grace: &GcGracePeriods) -> WallTime {
         WallTime::from_millis(self.created.saturating_add(match self.cause {
-            GcCause::Abandoned | GcCause::AbandonedShared if grace.in_flight_ms < grace.readers_ms => {
-                grace.in_flight_ms
-            }
-            GcCause::Replaced | GcCause::Abandoned | GcCause::AbandonedShared => grace.readers_ms,
+            GcCause::Abandoned if grace.in_flight_ms < grace.readers_ms => grace.in_flight_ms,
+            GcCause::Replaced | GcCause::Abandoned => grace.readers_ms,
         }))
     }
 

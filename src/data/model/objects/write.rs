@@ -563,7 +563,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         lease.touched = self.items.now().as_millis();
         let change = Change::put(record(lease.reserved, lease.touched));
         let renewed = self.write_if(lease.address.clone(), Condition::Present, change).await?;
-        if renewed.is_err() {
+        // A put under a shared upload writes a GC record instead. Until then, only its first chunk leads to the others.
+        if renewed.is_err() && lease.trailer.is_none() {
             // Object GC may already have run, and would then never see the chunks that were written since.
             self.delete_extent(lease.extent, lease.reserved).await?;
         }
