@@ -84,8 +84,10 @@ fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
     let mut cluster = ProxiedCluster::start_with(|cluster| (0..5).for_each(|node| set_clock(cluster, node, 0)));
     let (owners @ [first, second, _], forwarder) = owners_and_fallback(&cluster);
     let http = cluster.http(forwarder);
+    // The coordinator of an offer stores it only after a peer, and no put with W = 3 is offered.
+    let probe = format!("{NEIGHBOR}{}w=3", if NEIGHBOR.contains('?') { '&' } else { '?' });
     let wait_for_forwarding = || {
-        poll("the first owner coordinates a forwarded put", || http.put(NEIGHBOR, None, b"").json())
+        poll("the first owner coordinates a forwarded put", || http.put(&probe, None, b"").json())
             .until(|reply| reply["stored"]["nodes"][0] == format!("n{}", first + 1));
     };
     wait_for_forwarding();

@@ -4,6 +4,7 @@
 //! node to the rules for a coordinator.
 
 use quorate_protocol::types::Durability;
+use quorate_protocol::version::ItemHeader;
 use quorate_protocol::wire::{Frame, Kind, OfferRequest};
 use quorate_shard::InjectedBug;
 
@@ -28,12 +29,20 @@ pub(crate) fn are_enabled(options: &SimOptions) -> bool {
     options.bug.is_none_or(|bug| BUGS.contains(&bug))
 }
 
+/// Returns whether record updates start from guesses. In a third of the seeds, they read first, as the Rust client does.
+pub(crate) fn are_updates_guessed(options: &SimOptions) -> bool {
+    options.bug.map_or(!options.seed.is_multiple_of(3), |bug| BUGS.contains(&bug))
+}
+
 /// Tells the oracle that `node` has issued the dot in `frame`, if that is an offer.
 pub(crate) fn record_sent(sim: &mut SimCluster, node: u16, frame: &Frame) {
     if frame.kind() == Some(Kind::Offer) {
         let offer = OfferRequest::decode(frame.body.clone()).expect("nodes send well-formed offers");
         let identity = sim.identity(node);
         sim.oracle.offerers.insert(offer.basis.dot, identity);
+        if let Ok(basis) = ItemHeader::decode(&offer.basis.header) {
+            sim.oracle.offer_bases.insert(offer.basis.dot, basis.item().clone());
+        }
     }
 }
 

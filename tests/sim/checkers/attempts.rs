@@ -37,6 +37,7 @@ pub(super) fn check_new_version(
     } else {
         Ok(())
     };
+    let before = sim.oracle.offer_bases.get(&version.dot).unwrap_or(before);
     result.and_then(|()| check_closing(item, sent, before, after)).map_err(|reason| {
         let node = node_idx + 1;
         let address = &item.address;

@@ -98,6 +98,8 @@ pub(crate) struct Oracle {
     pub(crate) newest_write: Option<WriteId>,
     /// The node that has issued each offered dot. Any other dot is issued by the node that first stores it.
     pub(crate) offerers: BTreeMap<Dot, u16>,
+    /// The copy of its issuer on which each offered dot is based, unless that had none.
+    pub(crate) offer_bases: BTreeMap<Dot, Siblings>,
     /// The sloppy puts that nodes have forwarded, as `(write, sender, receiver)`.
     pub(crate) sloppy_forwards: BTreeSet<(WriteId, u16, u16)>,
     /// The number of replicas that must acknowledge a write to guarantee that a retry is recognized as a duplicate.

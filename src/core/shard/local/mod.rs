@@ -131,8 +131,9 @@ impl ShardContext<'_> {
         // the actor's later dots: I1 (dots are unique).
         let is_unknown = |dot| before.is_none_or(|before| !before.item.knows(dot));
         let offered = self.local.offered_dots.get(key).copied();
+        let was_offered = |dot| Some(dot) == offered || self.local.abandoned_dots.contains(&dot);
         if let Some(issuer) = self.local.issuers.get(&(partition, None))
-            && stored.item.dots().any(|dot| issuer.issued_earlier(dot) && is_unknown(dot) && Some(dot) != offered)
+            && stored.item.dots().any(|dot| issuer.issued_earlier(dot) && is_unknown(dot) && !was_offered(dot))
         {
             self.rotate_actors_after_loss(partition);
         }
@@ -345,7 +346,11 @@ impl ShardContext<'_> {
         // A later dot of the same actor would cover the offer without having seen it: I54 (offers are checked).
         let mut lacks_offer = self.local.offered_dots.get(key).is_some_and(|dot| !item.knows(*dot));
         if lacks_offer {
-            self.remove_offered_dot(key);
+            // A dot that is forgotten here can only cause a needless change of actors.
+            if self.local.abandoned_dots.len() >= OFFERED_DOTS_MAX {
+                self.local.abandoned_dots.clear();
+            }
+            self.local.abandoned_dots.extend(self.local.offered_dots.remove(key));
         }
         if self.env.has_bug(InjectedBug::KeepActorAfterOffer) {
             lacks_offer = false;

@@ -48,6 +48,8 @@ pub(crate) struct LocalState {
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
     /// The dot of each item's latest offer, for as long as a peer may have it and the local copy does not.
     pub(super) offered_dots: BTreeMap<ItemKey, Dot>,
+    /// The dots of undecided offers whose items have since got a new actor. If one returns, no record was lost.
+    pub(super) abandoned_dots: BTreeSet<Dot>,
     /// The proposer ID in this node's ballots for each partition. It is replaced along with the actors.
     pub(super) proposers: BTreeMap<PartitionId, ActorId>,
     /// The proposer ID that each other owner last reported. It only decides which owners a read asks first.
@@ -132,6 +134,7 @@ impl LocalState {
             logs,
             issuers: BTreeMap::new(),
             offered_dots: BTreeMap::new(),
+            abandoned_dots: BTreeSet::new(),
             proposers: BTreeMap::new(),
             peer_proposers: BTreeMap::new(),
             items: PendingItems::default(),

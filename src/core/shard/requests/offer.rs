@@ -32,7 +32,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_protocol::formats::GatedFix;
 use quorate_protocol::latency::{POSTPONEMENT, WaitingRequest};
-use quorate_protocol::types::limits::BULK_FRAME_BYTES;
+use quorate_protocol::types::limits::{BULK_FRAME_BYTES, VECTOR_ENTRIES_WARN};
 use quorate_protocol::types::{Address, Consistency, QuorumSize};
 use quorate_protocol::version::{CausalContext, Dot, ItemHeader};
 use quorate_protocol::view::PeerIndex;
@@ -61,6 +61,8 @@ const OWNERS: usize = 3;
 const QUORUM: usize = 2;
 /// The size of the largest offer. A larger frame would wait in a bulk queue, and is too costly to send in vain.
 const OFFER_BYTES_MAX: usize = BULK_FRAME_BYTES;
+/// The size of a version vector from which its item is not offered. Each undecided offer can add an entry.
+const VECTOR_ENTRIES_MAX: usize = VECTOR_ENTRIES_WARN / 2;
 /// The number of requests in flight from which a shard makes no offers, so that they alone never fill the offered dots.
 const REQUESTS_MAX: usize = OFFERED_DOTS_MAX / 2;
 /// The time for which a shard makes no offers after an undecided one. In an outage or an overload, each would only
@@ -220,7 +222,7 @@ fn send_offer(
         true => *context == mark_as_guess(CausalContext::of(&item)),
         false => covers_context(cx, operation, &item, context),
     };
-    if !is_current || !is_new_write(cx, operation, &item) {
+    if !is_current || item.vector().len() >= VECTOR_ENTRIES_MAX || !is_new_write(cx, operation, &item) {
         return None;
     }
     let basis_header = basis.map_or(Some(Bytes::new()), |basis| ItemHeader::extract(&basis.record).ok())?;
@@ -339,7 +341,9 @@ impl RequestCoordinator {
         }
         let LocalRead::Ready(Ok(stored)) = cx.read_local(at, address, Ticket::Prefetch) else { return None };
         let item = stored.map_or_default(|stored| stored.item);
-        let is_usable = item.record_bytes() < OFFER_BYTES_MAX && cx.can_evaluate_expiry(&item);
+        let is_usable = item.record_bytes() < OFFER_BYTES_MAX
+            && item.vector().len() < VECTOR_ENTRIES_MAX
+            && cx.can_evaluate_expiry(&item);
         is_usable.then(|| get_reply(cx, address, &item, cx.env().purge.horizon, mark_as_guess))
     }
 

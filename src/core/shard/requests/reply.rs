@@ -97,6 +97,14 @@ pub(super) fn repair_missed_owners(cx: &mut ShardContext<'_>, operation: &Operat
             false => ShardEvent::WriteMissed(pair, operation.key.clone()),
         });
     }
+    // If the merge of an accepted offer into the local copy still waits for the disk, it ends with its operation.
+    if !write.is_stored(operation.local_slot)
+        && cx.has_offered_dot(&operation.key)
+        && let Some(slot) = operation.remote_slots().find(|slot| write.is_stored(*slot))
+    {
+        let peer = operation.owners.peer(slot).as_u16();
+        cx.notify(ShardEvent::ExchangeNeeded(ExchangePair { partition: operation.partition, peer }));
+    }
 }
 
 /// Builds the error for an operation that missed its quorum or its deadline.

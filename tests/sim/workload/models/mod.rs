@@ -324,7 +324,7 @@ impl ModelWorkload {
         let timeout = Duration::from_millis(sim.options.load.models.attempt_timeout_ms);
         let store = SimItemStore::new(self.rng.next_u64());
         // Only gateways guess in production. Native clients send their puts to any node, which adds more races.
-        store.state().guesses_records = crate::offers::are_enabled(&sim.options);
+        store.state().guesses_records = crate::offers::are_updates_guessed(&sim.options);
         Client {
             http: http.map(|client| HttpSender::new(client, timeout)),
             gateway: None,
