@@ -16,8 +16,8 @@
 //! - Clients do not share their slots, so the requests of many busy ones still slow each other down.
 
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Once};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -66,15 +66,19 @@ pub struct RequestQueue {
 #[derive(Debug)]
 struct ClientSlots {
     slots: Semaphore,
-    /// Adds the slots beyond those of one shard. Few clients need them, and counting them takes time.
-    extension: Once,
+    /// The number of slots, whether free or not. It starts with those of one shard, because counting more takes time.
+    granted: AtomicUsize,
     /// Whether a request has waited for [`WaitLimits::overload`] since the queue was last empty.
     is_overloaded: AtomicBool,
 }
 
 impl Default for ClientSlots {
     fn default() -> Self {
-        Self { slots: Semaphore::new(SHARD_SLOTS), extension: Once::new(), is_overloaded: AtomicBool::new(false) }
+        Self {
+            slots: Semaphore::new(SHARD_SLOTS),
+            granted: AtomicUsize::new(SHARD_SLOTS),
+            is_overloaded: AtomicBool::new(false),
+        }
     }
 }
 
@@ -117,7 +121,9 @@ impl RequestQueue {
 
     /// Waits for a slot, but not for longer than `wait_max`.
     async fn wait<'a>(&self, client: &'a ClientSlots, wait_max: Duration) -> Option<SemaphorePermit<'a>> {
-        client.extension.call_once(|| client.slots.add_permits(self.slot_count().saturating_sub(SHARD_SLOTS)));
+        if client.granted.load(Ordering::Relaxed) == SHARD_SLOTS {
+            self.grant_slots(client);
+        }
         let WaitLimits { overload, when_overloaded, .. } = self.limits;
         let mut slot = pin!(async { client.slots.acquire().await.expect("the semaphore is never closed") });
         if client.is_overloaded.load(Ordering::Relaxed) {
@@ -130,8 +136,15 @@ impl RequestQueue {
         if let Ok(slot) = timeout(overload, &mut slot).await {
             return Some(slot);
         }
+        // The distance to the peers may have been unknown, or smaller, when the client first waited.
+        self.grant_slots(client);
         client.is_overloaded.store(true, Ordering::Relaxed);
         timeout(wait_max.saturating_sub(overload), slot).await.ok()
+    }
+
+    fn grant_slots(&self, client: &ClientSlots) {
+        let count = self.slot_count();
+        client.slots.add_permits(count.saturating_sub(client.granted.fetch_max(count, Ordering::Relaxed)));
     }
 
     /// Returns the number of slots that a client may use.

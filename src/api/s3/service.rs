@@ -268,12 +268,7 @@ impl S3Service {
             AdmittedRequest::Answered(response) => return Ok(response),
             AdmittedRequest::Operation { request, body_bytes } => (request, body_bytes),
         };
-        let response = pin!(self.run_operation(&request, body_bytes));
-        let client = request.caller.identity();
-        self.queue.run(&client, Some(peer), NodeItemStore::DEFAULT_TIMEOUT, response).await.map_err(quota_error)?
-    }
-
-    async fn run_operation(&self, request: &S3Request, body_bytes: Option<u64>) -> S3Result<Response> {
+        let request = &request;
         let operation = request.operation;
         self.host_names.check(request).await?;
         if let (AddressingStyle::AssumedPath(_), Some(bucket)) = (&request.address.style, &request.address.bucket) {
@@ -282,7 +277,11 @@ impl S3Service {
         storage_quota::admit_write(request)?;
         let _upload = transfer::start_presigned_upload(request, body_bytes)?;
         let charge = transfer::reserve_request(request, operation, body_bytes).await?;
-        let response = request.caller.run(request).await?;
+        // A request that waits for memory takes no slot, so that those without a body can still run.
+        let client = request.caller.identity();
+        let running = pin!(request.caller.run(request));
+        let response = self.queue.run(&client, Some(peer), NodeItemStore::DEFAULT_TIMEOUT, running).await;
+        let response = response.map_err(quota_error)??;
         transfer::charge_response(request, &operation.method, charge, response).await
     }
 
