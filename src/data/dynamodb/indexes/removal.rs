@@ -222,10 +222,15 @@ async fn fence_and_delete<S: Store>(
         };
         let change = removal(table, index, &entry.item, &item.envelope.content);
         let fence = stored.value.map_or(Change::Delete, Change::put);
-        if is_dead || store::write(store, &entry.item, Condition::Revision(stored.revision), fence).await? {
-            store::write(store, &entry.address, Condition::None, change).await?;
-            return Ok(EntryCheck::Deleted);
+        if !is_dead {
+            let is_fenced = store::write(store, &entry.item, Condition::Revision(stored.revision), fence).await?;
+            // A fence below a guessed basis can produce exactly the tombstone that the writer has guessed.
+            if !is_fenced || stored.revision < entry.basis {
+                continue;
+            }
         }
+        store::write(store, &entry.address, Condition::None, change).await?;
+        return Ok(EntryCheck::Deleted);
     }
     Ok(EntryCheck::Undecided)
 }
