@@ -341,9 +341,13 @@ fn versions_and_markers_count_toward_a_quota_until_deleted_by_id() {
     poll_slowly("the size of the bucket includes both versions", || site.cluster.http(0).get("/metrics").to_string())
         .until(|metrics| metrics.contains(&gauge));
 
-    // The entries run concurrently, and only one of their markers hides an object.
-    let entries = format!("<Delete>{}</Delete>", "<Object><Key>a</Key></Object>".repeat(8));
-    let results = site.s3.request("POST", "/photos?delete=", None, entries.as_bytes()).expect(200).body;
+    // The requests run concurrently, and only one of their markers hides an object.
+    let s3 = &site.s3;
+    let entry = b"<Delete><Object><Key>a</Key></Object></Delete>";
+    let delete = || s3.request("POST", "/photos?delete=", None, entry).expect(200).body;
+    let results = std::thread::scope(|scope| {
+        [(); 8].map(|()| scope.spawn(delete)).map(|request| request.join().expect("a request failed")).concat()
+    });
     let markers = elements(&results, "DeleteMarkerVersionId");
     assert_eq!((markers.len(), elements(&results, "Code")), (1, vec!["QuotaExceeded".to_owned(); 7]));
     versions.push(format!("/photos/a?versionId={}", markers[0]));
