@@ -85,7 +85,7 @@ fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
     let (owners @ [first, second, _], forwarder) = owners_and_fallback(&cluster);
     let http = cluster.http(forwarder);
     // The coordinator of an offer stores it only after a peer, and no put with W = 3 is offered.
-    let probe = format!("{NEIGHBOR}{}w=3", if NEIGHBOR.contains('?') { '&' } else { '?' });
+    let probe = format!("{NEIGHBOR}?w=3");
     let wait_for_forwarding = || {
         poll("the first owner coordinates a forwarded put", || http.put(&probe, None, b"").json())
             .until(|reply| reply["stored"]["nodes"][0] == format!("n{}", first + 1));

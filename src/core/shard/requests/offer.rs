@@ -354,7 +354,8 @@ impl RequestCoordinator {
             return self.prepare_put(cx, id);
         }
         let is_guess = self.replicator.operation(id).is_some_and(|put| put.request.put().context.is_guess);
-        if cx.env().has_bug(if is_guess { InjectedBug::UpdateFromLocalCopy } else { InjectedBug::StoreAtOnce }) {
+        let bug = if is_guess { InjectedBug::UpdateFromLocalCopy } else { InjectedBug::StoreAtOnce };
+        if cx.env().has_bug(bug) {
             self.accept_offer(cx, id, None);
         }
     }
