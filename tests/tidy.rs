@@ -677,7 +677,7 @@ fn numbers_of_commands_settings_and_other_concepts_are_pinned() {
         ("findings", 56, page("findings", &["## `"])),
         ("alerts", 42, read("grafana/alerts.yml").matches("- alert: ").count()),
         ("metrics", 199, page("metrics", &["| `"])),
-        ("message kinds", 109, protocol("wire/kind.rs", "kinds!")),
+        ("message kinds", 110, protocol("wire/kind.rs", "kinds!")),
         ("write modes", 6, protocol("wire/request.rs", "pub enum WriteMode")),
         ("fields of `Version`", 7, protocol("version/siblings.rs", "pub struct Version")),
     ];

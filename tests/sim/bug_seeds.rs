@@ -332,7 +332,7 @@ pub const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::DynamoDb(DynamoDbBug::RepeatAnswersAtOnce), &[Checker::DynamoDbBackups], 7, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoFence), &[Checker::DynamoDbIndexes], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::AbsentNotFenced), &[Checker::DynamoDbIndexes], 9, 200),
-    (SimBug::DynamoDb(DynamoDbBug::GuessedBasisNotFenced), &[Checker::DynamoDbIndexes], 0, 200),
+    (SimBug::DynamoDb(DynamoDbBug::GuessedBasisNotFenced), &[Checker::DynamoDbIndexes], 11, 200),
     (SimBug::DynamoDb(DynamoDbBug::EntryWithoutNonce), &[Checker::DynamoDbIndexes], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::EntryAfterItem), &[Checker::DynamoDbIndexes], 1, 100),
     (SimBug::DynamoDb(DynamoDbBug::IntentNonceNotNamed), &[Checker::DynamoDbIndexes], 6, 100),

@@ -29,7 +29,7 @@ pub(crate) fn are_enabled(options: &SimOptions) -> bool {
     options.bug.is_none_or(|bug| BUGS.contains(&bug))
 }
 
-/// Returns whether record updates start from guesses. In a third of the seeds, they read first, as the Rust client does.
+/// Returns whether record updates start from guesses. In a third of the seeds, they read first.
 pub(crate) fn are_updates_guessed(options: &SimOptions) -> bool {
     options.bug.map_or(!options.seed.is_multiple_of(3), |bug| BUGS.contains(&bug))
 }

@@ -364,7 +364,10 @@ impl RequestCoordinator {
     pub(super) fn on_offer_acked(&mut self, cx: &mut ShardContext<'_>, id: u64, peer: PeerIndex) {
         let Some(operation) = self.replicator.operation(id) else { return };
         let ClientRequest::Put(put) = &operation.request else { return };
-        let Some(slot) = operation.owners.slot_of(peer).filter(|_| put.offer.is_sent()) else { return };
+        if !put.offer.is_sent() {
+            return;
+        }
+        let Some(slot) = operation.owners.slot_of(peer) else { return };
         if put.pre_read_epoch == cx.env().purge.epoch {
             return self.accept_offer(cx, id, Some(slot));
         }
