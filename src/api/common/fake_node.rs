@@ -277,10 +277,7 @@ impl FakeBackend {
             Some(ScriptedReply::Lost) => {
                 self.execute(kind, body, timeout).and(Err(Failure::new(FailureCode::TimedOut, "lost")))
             }
-            Some(ScriptedReply::Unavailable(code)) => {
-                self.script(ScriptedReply::Unavailable(code));
-                Err(Failure::new(code, "no majority"))
-            }
+            Some(ScriptedReply::Unavailable(code)) => Err(Failure::new(code, "no majority")),
             Some(ScriptedReply::FailThen(first, later)) => {
                 self.script(ScriptedReply::Unavailable(later));
                 Err(Failure::new(first, "first failure"))
@@ -487,7 +484,12 @@ impl RequestSubmitter for FakeBackend {
         if let RequestBody::Update(update) = &request.body {
             state.last_receipt_key = update.receipt_key;
         }
-        let script = state.script.take();
+        let script = match (&state.script, &request.body) {
+            // The fake has no guesses, so a script for a record update begins with its read.
+            (_, RequestBody::Get(get)) if request.kind == Kind::Guess && !get.address.table().is_linearizable() => None,
+            (Some(ScriptedReply::Unavailable(code)), _) => Some(ScriptedReply::Unavailable(*code)),
+            _ => state.script.take(),
+        };
         if let Some(ScriptedReply::Reply(Err(failure))) = script {
             return Err(failure);
         }

@@ -56,7 +56,8 @@ fn copy_items(cluster: &TestCluster) {
 fn propose(cluster: &TestCluster, item: &Json) {
     cluster.advance(SECOND);
     let chosen = cluster.state().items.clone();
-    put(cluster, item);
+    // The first node must not remember the end of a stream that is about to be undone.
+    cluster.call_at(1, "PutItem", put_request(item)).unwrap();
     cluster.advance(SECOND);
     copy_items(cluster);
     cluster.state().items = chosen;
@@ -117,8 +118,8 @@ fn write_with_an_index_reads_its_item_only_below_format_level_5() {
         let cluster = with_index();
         cluster.state().formats = ClusterFormats::at(level);
         let same_key = with(thing("x"), &json!({"other": {"S": "attribute"}}));
-        // The last write of a changed key retires the old entry, and the request does not wait for it.
-        for (item, writes) in [(thing("x"), 2), (same_key, 1), (thing("y"), 3)] {
+        // The request does not wait for the write that retires the old entry of a changed key.
+        for (item, writes) in [(thing("x"), 2), (same_key, 1), (thing("y"), 2)] {
             let expected = [vec![Get; reads], vec![Write; writes]].concat();
             assert_eq!(requests_of(&cluster, "PutItem", put_request(&item)), expected, "{item}");
         }
