@@ -50,6 +50,9 @@ fn quorums_succeed_with_one_node_down_and_fail_with_two() {
     // The failed write was stored on two replicas, as the error reported, so it takes effect.
     assert_eq!(cluster.http(1).get(&item_path(TABLE, "wide")).expect(200).body, b"wide");
 
+    // While all owners seem to be up, a put is offered to them, and its outcome would be unknown.
+    poll("n1 has noticed that n3 is down", || cluster.http(0).metric("quorate_members{state=\"unreachable\"}"))
+        .until(|members| *members > 0.0);
     cluster.nodes[1].kill();
     let target = format!("{}?timeout_ms=500", item_path(TABLE, "alone"));
     cluster.http(0).put(&target, None, b"alone").expect_error(
