@@ -136,7 +136,7 @@ impl SiteClient {
             _ => ("sites", key),
         };
         let address = Address::new(table.into(), key.into(), Bytes::new()).expect("the generated key is valid");
-        let item = sim.oracle.get_or_insert_item(&address, &sim.nodes[0].view.layout, ConflictPolicy::Siblings);
+        let item = sim.oracle.get_or_insert_item(&address, sim.newest_metadata.layout(), ConflictPolicy::Siblings);
         let required = u8::from(matches!(step, Step::GetR1 | Step::PutWithoutContextW1));
         let consistency = Consistency::strict(required);
         self.sequence = self.sequence.tick(WallTime::from_millis(sim.wall_clock()));

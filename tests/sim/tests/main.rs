@@ -34,6 +34,7 @@ const COMMIT: &str = env!("QUORATE_COMMIT");
 
 /// Seeds that once found a bug, each with a description of that bug.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[
+    (1_799_534_458_686, "the oracle took the owners of new items from a node that had left the cluster"),
     (1_798_808_594_380, "a read that had started before a file became corrupt cleared the finding of a scrub"),
     (1_798_865_314_093, "an old copy of one node remembered a disk epoch that another node's new disk lacked"),
     (17, "a client's own write that no replica had replaced an unseen sibling"),

@@ -594,5 +594,5 @@ impl RegisterStore for SimItemStore {
 
 /// Returns the oracle's index of an item of a data model.
 pub(super) fn item_index(sim: &mut SimCluster, address: &Address) -> usize {
-    sim.oracle.get_or_insert_item(address, &sim.nodes[0].view.layout, ConflictPolicy::Siblings)
+    sim.oracle.get_or_insert_item(address, sim.newest_metadata.layout(), ConflictPolicy::Siblings)
 }

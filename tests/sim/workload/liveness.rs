@@ -99,7 +99,8 @@ impl LivenessProbes {
                 let id = FIRST_ID + sim.oracle.items.len() as u64;
                 let address = Address::new(table.into(), id.to_string().into(), Bytes::new());
                 let address = address.expect("the generated key is valid");
-                let item = sim.oracle.get_or_insert_item(&address, &sim.nodes[0].view.layout, ConflictPolicy::Siblings);
+                let item =
+                    sim.oracle.get_or_insert_item(&address, sim.newest_metadata.layout(), ConflictPolicy::Siblings);
                 let owners = owners_of(sim.layout(), sim.oracle.items[item].partition);
                 let is_usable = |owner: &u16| healthy.contains(owner) && sim.network.is_connected(node, *owner);
                 if sim.nodes[usize::from(node)].running && owners.iter().any(is_usable) {

@@ -40,7 +40,7 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, id: u64, reply: RangeRepl
     for (sort, item_reply) in &reply.items {
         let Some(item_reply) = item_reply else { continue };
         let address = requests::with_sort_key(&first, sort.clone());
-        let item = sim.oracle.get_or_insert_item(&address, &sim.nodes[0].view.layout, policy);
+        let item = sim.oracle.get_or_insert_item(&address, sim.newest_metadata.layout(), policy);
         let context = requests::decode_token(sim, item, &item_reply.token);
         let expected_item = expected.iter().find(|expected_item| expected_item.item == item);
         let empty = VersionVector::new();

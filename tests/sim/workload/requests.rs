@@ -189,7 +189,7 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
     let address = Address::new(bytes(sim.options.tables()[table]), bytes(&key), bytes(&sort))
         .expect("the generated key is valid");
     let policy = if table == LWW_TABLE { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
-    let layout = &sim.nodes[0].view.layout;
+    let layout = sim.newest_metadata.layout();
     let item = sim.oracle.get_or_insert_item(&address, layout, policy);
     if sim.workload.retired_items.remove(&item) {
         sim.workload.rotate_key(table, key_idx);

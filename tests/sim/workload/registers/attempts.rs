@@ -84,7 +84,7 @@ pub(crate) fn send_for_session(sim: &mut SimCluster, session_idx: usize, request
 /// Sends the first attempt of a request to `node`.
 pub(crate) fn send(sim: &mut SimCluster, sender: Sender, request: RegisterRequest, node: u16) {
     if let RegisterRequest::Get(address) | RegisterRequest::Update(UpdateRequest { address, .. }, _) = &request {
-        sim.oracle.register_index(address, &sim.nodes[0].view.layout);
+        sim.oracle.register_index(address, sim.newest_metadata.layout());
     }
     if let RegisterRequest::Update(update, _) = &request
         && sim.options.load.backups.clients > 0
@@ -188,7 +188,7 @@ pub(crate) fn handle_response(
         RegisterRequest::EmptyPartitions(_) => decode_control(&frame.body, "list").map(ItemResponse::EmptyPartitions),
         RegisterRequest::Wait(_) => Ok(ItemResponse::Waited),
         RegisterRequest::Update(update, first) => UpdateReply::decode_for(update, frame.body).map(|reply| {
-            let item = sim.oracle.register_index(&update.address, &sim.nodes[0].view.layout);
+            let item = sim.oracle.register_index(&update.address, sim.newest_metadata.layout());
             match &reply {
                 UpdateReply::Decided(decision) => check_decision(sim, item, decision),
                 UpdateReply::Renumber(_) => check_not_applied(sim, item, update.write_id),
@@ -227,7 +227,7 @@ pub(crate) fn handle_timeout(sim: &mut SimCluster, id: u64, attempt: u32) -> Opt
     let RegisterRequest::Update(update, _) = request else { return Some((sender, ItemResponse::Failed(cause))) };
     let error = open.classify(update.write_id, None, cause);
     if matches!(error, WriteError::NotApplied(_)) {
-        let item = sim.oracle.register_index(&update.address, &sim.nodes[0].view.layout);
+        let item = sim.oracle.register_index(&update.address, sim.newest_metadata.layout());
         check_not_applied(sim, item, update.write_id);
     }
     Some((sender, ItemResponse::Update(Err(error))))

@@ -210,7 +210,7 @@ impl RegisterWorkload {
         if self.ring.get(&position).is_none_or(|item| self.histories[item].is_full()) {
             let (key, sort) = (format!("key-{}", position / 2), format!("item-{}", self.histories.len()));
             let address = Address::new(TABLE.into(), key.into(), sort.into()).expect("the generated key is valid");
-            let item = sim.oracle.register_index(&address, &sim.nodes[0].view.layout);
+            let item = sim.oracle.register_index(&address, sim.newest_metadata.layout());
             self.histories.insert(item, RegisterHistory::default());
             self.ring.insert(position, item);
         }
