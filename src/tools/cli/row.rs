@@ -1,10 +1,12 @@
 //! `quorate row`: reads and writes Bigtable-style rows of timestamped cells.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, Subcommand};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{
     Cell, CellSelection, CellsPage, Client, Column, ColumnFamily, Cursor, Row, ScanRow, Timestamp, WriteResult,
 };
@@ -21,10 +23,13 @@ use super::request::{RequestArgs, replica_count_parser};
 use super::scan::BoundsArgs;
 use super::timestamp;
 
+/// The number of columns that `quorate row put` writes concurrently, which is the size of a batch.
+const COLUMN_CONCURRENCY: usize = 100;
+
 /// Read and write wide-column rows.
 ///
 /// A row is identified by its key and a column by FAMILY:COLUMN. Each column keeps its newest versions. A family is
-/// created by the first write to it. Cells are written one at a time; use `quorate record` for fields that must change
+/// created by the first write to it. Cells are written independently; use `quorate record` for fields that must change
 /// atomically.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RowCommand {
@@ -199,35 +204,35 @@ fn parse_selection(columns: Option<&str>, is_prefix: bool) -> CellSelection {
     }
 }
 
+/// The value of one cell of `quorate row put`, and the cell's position among the arguments.
+struct CellArgument<'a> {
+    position: usize,
+    value: &'a str,
+}
+
 fn put(args: &RowPutArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let mut cells = Vec::with_capacity(args.cells.len());
-    for text in &args.cells {
+    let mut columns = BTreeMap::<(&str, &str), Vec<CellArgument<'_>>>::new();
+    for (position, text) in args.cells.iter().enumerate() {
         let parts = text.split_once('=').and_then(|(name, value)| Some((name.split_once(':')?, value)));
         let Some(((family, column), value)) = parts else {
             return Err(UsageError(format!("invalid cell {text:?}; expected FAMILY:COLUMN=VALUE")).into());
         };
         // Validate the family before sending any request.
         ColumnFamily::new(family, args.versions.unwrap_or(1)).map_err(|error| UsageError(error.to_string()))?;
-        cells.push((family.to_owned(), column.to_owned(), value.to_owned()));
+        columns.entry((family, column)).or_default().push(CellArgument { position, value });
     }
     let (written, roster) = connector.with_client(args.request.timeout, async |client| {
         let row = args.row.to_row(client)?;
-        let mut written = Vec::new();
         let versions = match args.versions {
             Some(versions) => versions,
             None => row.default_versions().await?,
         };
-        for (family, column, value) in cells {
-            let family = ColumnFamily::new(&family, versions).map_err(|error| UsageError(error.to_string()))?;
-            let family = if let Some(ttl) = args.ttl { family.with_ttl(ttl) } else { family };
-            let put = row.put(&family, column, value);
-            let put = if let Some(time) = args.time { put.time(time) } else { put };
-            let put = if let Some(w) = args.w { put.w(w) } else { put };
-            written.push(if args.request.strict { put.strict() } else { put }.send().await?);
-        }
-        Ok((written, client.view().roster))
+        let writes =
+            columns.iter().map(|(&(family, column), cells)| put_column(args, &row, family, versions, column, cells));
+        let written: Vec<_> = stream::iter(writes).buffer_unordered(COLUMN_CONCURRENCY).try_collect().await?;
+        Ok((written.into_iter().flatten().collect::<BTreeMap<_, _>>(), client.view().roster))
     })?;
-    for written in written {
+    for written in written.into_values() {
         // Reads return only the latest sibling of a cell, so report a single version.
         let written = WriteResult { versions: 1, ..written };
         match args.request.json {
@@ -236,6 +241,28 @@ fn put(args: &RowPutArgs, connector: &Connector) -> anyhow::Result<CommandOutcom
         }
     }
     Ok(CommandOutcome::Success)
+}
+
+/// Writes the cells of one column in order, so that the last is the newest. Returns their positions and results.
+async fn put_column(
+    args: &RowPutArgs,
+    row: &Row,
+    family: &str,
+    versions: u16,
+    column: &str,
+    cells: &[CellArgument<'_>],
+) -> anyhow::Result<Vec<(usize, WriteResult)>> {
+    let family = ColumnFamily::new(family, versions).map_err(|error| UsageError(error.to_string()))?;
+    let family = if let Some(ttl) = args.ttl { family.with_ttl(ttl) } else { family };
+    let mut written = Vec::new();
+    for cell in cells {
+        let put = row.put(&family, column.to_owned(), cell.value.to_owned());
+        let put = if let Some(time) = args.time { put.time(time) } else { put };
+        let put = if let Some(w) = args.w { put.w(w) } else { put };
+        let put = if args.request.strict { put.strict() } else { put };
+        written.push((cell.position, put.send().await?));
+    }
+    Ok(written)
 }
 
 fn get(args: &RowGetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {

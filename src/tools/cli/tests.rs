@@ -1,11 +1,12 @@
 //! Tests of argument parsing, and of commands against a cluster of fake nodes.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_client::test_util::{Behavior, FakeCluster};
+use quorate_client::test_util::{Behavior, FakeCluster, wait_until};
 use quorate_pki::Role;
 use quorate_protocol::wire::FailureCode;
 use tokio::runtime::Runtime;
@@ -248,6 +249,26 @@ fn put_get_and_delete_return_expected_outcomes() {
     cluster.fake.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::QuorumNotMet)));
     assert_eq!(cluster.try_quorate("put k third").unwrap_err().0, 5);
     assert_eq!(cluster.try_quorate("get k --sort ! --base64").unwrap_err().0, 2);
+}
+
+/// The nodes refuse every write at first, so the command can send only those that wait for no other.
+#[test]
+fn row_put_writes_columns_concurrently_and_each_column_in_order() {
+    let cluster = TestCluster::new();
+    cluster.fake.set_behavior(&Behavior::Rejects(FailureCode::Overloaded));
+    let writes = || {
+        let log = cluster.fake.log.lock().unwrap();
+        log.iter().filter_map(|request| request.write_id).collect::<BTreeSet<_>>().len()
+    };
+    std::thread::scope(|scope| {
+        let command = scope.spawn(|| cluster.quorate("row put k f:a=1 f:b=2 f:a=3 f:c=4 --versions 1"));
+        Runtime::new().unwrap().block_on(wait_until("a write to each column", || writes() >= 3));
+        assert_eq!(writes(), 3);
+        cluster.fake.set_behavior(&Behavior::Healthy);
+        assert_eq!(command.join().unwrap(), CommandOutcome::Success);
+    });
+    let parse = |line: &String| serde_json::from_str::<serde_json::Value>(line).unwrap()["value"].take();
+    assert_eq!(cluster.export().iter().map(parse).collect::<Vec<_>>(), ["3", "2", "4"]);
 }
 
 #[test]
