@@ -49,7 +49,7 @@ use crate::timestamp::StampedValue;
 
 /// The maximum length of a column family name in bytes.
 pub const FAMILY_BYTES_MAX: usize = 64;
-/// The maximum number of versions per column. It is limited because a column is always read completely.
+/// The maximum number of versions per column. It is limited because a write lists the whole column.
 pub const VERSIONS_MAX: u16 = RANGE_ITEMS_MAX;
 
 /// The size in bytes at which a paginated read of a wide-column row stops adding columns to a page. The first column
@@ -386,6 +386,19 @@ impl RowBuilder {
         (self.cells, end)
     }
 
+    /// Returns the sort key after which a read continues once it has added all cells up to `last_key`. That is the end
+    /// of the current column if its remaining cells are too old for the page.
+    fn skip_older_versions(&self, last_key: Bytes) -> Bytes {
+        let kept = self.cells.get(self.column_start..).unwrap_or_default();
+        let oldest = kept.last().filter(|_| kept.len() == self.versions);
+        match (oldest, parse_sort_key(&last_key)) {
+            (Some(oldest), Some((column, Some(time)))) if column == oldest.column && time <= oldest.time => {
+                column.end()
+            }
+            _ => last_key,
+        }
+    }
+
     fn finish_column(&mut self) {
         if self.column_start < self.cells.len() {
             self.bytes +=
@@ -463,5 +476,7 @@ fn is_valid_family(name: &str) -> bool {
 mod table;
 pub use table::{CellWrite, NewerCell, RowStore};
 
+#[cfg(test)]
+mod read_tests;
 #[cfg(test)]
 mod tests;

@@ -14,6 +14,11 @@ use crate::item_store::{Attempt, ItemsPage, QuorumOptions, TimedItemStore, read_
 
 /// The number of cells that are deleted concurrently.
 const DELETE_CONCURRENCY: usize = 32;
+/// The number of items that the first range of a read has beyond the wanted cells. They show whether the page is the
+/// last, and cover a few older versions.
+const SPARE_ITEMS: usize = 16;
+/// The factor by which each further range of a read grows, so that many older versions take few rounds.
+const RANGE_GROWTH: u16 = 4;
 
 /// A handle for reading and writing one Bigtable-style row, whose cells are stored as separate items in an
 /// [`ItemStore`](crate::item_store::ItemStore).
@@ -73,18 +78,23 @@ where
         mut page: RowBuilder,
         after: Option<&Cursor>,
     ) -> Result<(Vec<Cell>, Option<Cursor>), I::Error> {
-        let mut range = self.range(selection)?;
+        let columns = if matches!(selection, CellSelection::Column(_)) { 1 } else { page.columns_max };
+        let wanted = columns.saturating_mul(page.versions).saturating_add(SPARE_ITEMS);
+        let limit = u16::try_from(wanted).unwrap_or(u16::MAX).min(RANGE_ITEMS_MAX);
+        let mut range = RangeRequest { limit, ..self.range(selection)? };
         if let Some(after) = after {
             range = range.after(after)?;
         }
         loop {
             let ItemsPage { items, last_key, .. } = read_page(&self.items, range.clone()).await?;
             let is_truncated = items.iter().flat_map(parse_cells).any(|cell| !page.push(cell));
-            let Some(last_key) = last_key.filter(|_| !is_truncated) else {
+            let position = last_key.filter(|_| !is_truncated).map(|last_key| page.skip_older_versions(last_key));
+            let Some(position) = position.filter(|position| range.until.is_empty() || *position < range.until) else {
                 let (cells, end) = page.finish(is_truncated);
                 return Ok((cells, end.map(Cursor::after)));
             };
-            range = range.after(&Cursor::after(last_key))?;
+            range = range.after(&Cursor::after(position))?;
+            range.limit = (range.limit * RANGE_GROWTH).min(RANGE_ITEMS_MAX);
         }
     }
 
