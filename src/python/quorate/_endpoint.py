@@ -12,7 +12,7 @@ from ._request import Request, ResourcePath
 from ._retry import CasWrite, Failure, LongWrite, Operation, UnrepeatableWrite, Write
 from ._runtime import Response
 from ._transport import Transport
-from ._values import Data, Expiry, Fields, expiry_fields
+from ._values import Data, Expiry, Fields, Item, expiry_fields, parse_revision, parse_time
 
 # The largest page that a node returns.
 PAGE_MAX = 1000
@@ -51,6 +51,15 @@ class Endpoint:
 
     async def read(self, path: ResourcePath, query: Fields | None = None) -> Response:
         return await self.send(Operation(), Request("GET", path, self.read_options if query is None else query))
+
+    async def get(self, key: Data, sort: Data) -> Item:
+        response = await self.read(self.item_path("kv", key, sort))
+        if response.status == 300:
+            return Item._decode(response.json())
+        values = [response.data] if response.status == 200 else []
+        headers = response.headers
+        revision = parse_revision(headers.get("etag"))
+        return Item(values, headers["quorate-context"], revision, parse_time(headers.get("quorate-expires")))
 
     async def write(
         self,

@@ -6,10 +6,20 @@ from datetime import datetime
 from typing import Any
 
 from ._endpoint import JSON, PAGE_MAX, Endpoint, Listing
+from ._errors import Rejected
 from ._request import Request, ResourcePath
 from ._retry import UnrepeatableWrite
 from ._text import excerpt
-from ._values import Data, Expiry, Fields, decode_bytes, expiry_fields, parse_time, to_bytes, to_json
+from ._values import Data, Expiry, Fields, Item, decode_bytes, expiry_fields, parse_time, to_bytes, to_json
+
+# The encoding of `src/data/model/set.rs`: the sort key is a tag and the value, or a tag and the hash of a longer value.
+INLINE_TAG = b"v"
+INLINE_BYTES_MAX = 1023
+HASHED_TAG = b"w"
+
+# The first page of a cursor is small, because its caller may want only one value. The third one is full.
+FIRST_PAGE_VALUES = 16
+PAGE_GROWTH = 8
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -19,6 +29,7 @@ class Cursor:
     _page: list[bytes]
     _index: int
     _after: str | None
+    _limit: int
 
     @property
     def value(self) -> bytes:
@@ -31,16 +42,25 @@ class AsyncSet:
 
     def __init__(self, endpoint: Endpoint, key: Data) -> None:
         self._endpoint = endpoint
+        self._key = to_bytes(key)
         self._path = endpoint.path("values", key)
 
     def __aiter__(self) -> Listing[bytes]:
         return Listing(self._endpoint, self._path, "values", self._endpoint.read_options, decode_bytes)
 
     async def contains(self, value: Data) -> bool:
-        """Searches for a value by reading the set from its start."""
+        """Returns whether the set has a value. One of over 1,023 bytes is searched among all such values."""
         wanted = to_bytes(value)
-        async for member in self:
-            if member == wanted:
+        endpoint = self._endpoint
+        if endpoint.table.endswith(".cas"):
+            message = f"cannot keep a set in {excerpt(endpoint.table)}; use a table whose name does not end in .cas"
+            raise Rejected(message)._with(code="bad_input")
+        if len(wanted) <= INLINE_BYTES_MAX:
+            return (await endpoint.get(self._key, INLINE_TAG + wanted)).values[:1] == [b""]
+        # The standard library cannot compute the hash.
+        query = endpoint.read_options | {"prefix": HASHED_TAG}
+        async for item in Listing(endpoint, endpoint.path("range", self._key), "items", query, Item._decode):
+            if item.values[:1] == [wanted]:
                 return True
         return False
 
@@ -54,18 +74,19 @@ class AsyncSet:
 
     async def first_match(self) -> Cursor | None:
         """Returns a cursor at the first value, or `None` if the set is empty."""
-        return await self._fetch(None)
+        return await self._fetch(None, FIRST_PAGE_VALUES)
 
     async def next_match(self, cursor: Cursor) -> Cursor | None:
         """Returns a cursor at the value after `cursor`, or `None` at the end."""
         if cursor._index + 1 < len(cursor._page):
             return replace(cursor, _index=cursor._index + 1)
-        return None if cursor._after is None else await self._fetch(cursor._after)
+        limit = min(cursor._limit * PAGE_GROWTH, PAGE_MAX)
+        return None if cursor._after is None else await self._fetch(cursor._after, limit)
 
-    async def _fetch(self, after: str | None) -> Cursor | None:
-        query = self._endpoint.read_options | {"limit": PAGE_MAX, "after": after}
+    async def _fetch(self, after: str | None, limit: int) -> Cursor | None:
+        query = self._endpoint.read_options | {"limit": limit, "after": after}
         values, after = await self._endpoint.page(self._path, "values", query)
-        return Cursor([decode_bytes(value) for value in values], 0, after) if values else None
+        return Cursor([decode_bytes(value) for value in values], 0, after, limit) if values else None
 
 
 class AsyncRecord:

@@ -32,8 +32,6 @@ from ._values import (
     decode_key,
     expiry_fields,
     format_time,
-    parse_revision,
-    parse_time,
     reject_empty,
     to_bytes,
     to_json,
@@ -67,13 +65,7 @@ class AsyncTable:
 
     async def get(self, key: Data, *, sort: Data = b"") -> Item:
         """Reads an item. One that does not exist has a context but no values."""
-        response = await self._endpoint.read(self._endpoint.item_path("kv", key, sort))
-        if response.status == 300:
-            return Item._decode(response.json())
-        values = [response.data] if response.status == 200 else []
-        headers = response.headers
-        revision = parse_revision(headers.get("etag"))
-        return Item(values, headers["quorate-context"], revision, parse_time(headers.get("quorate-expires")))
+        return await self._endpoint.get(key, sort)
 
     async def put(
         self,

@@ -263,6 +263,31 @@ def test_empty_page_does_not_end_an_iteration(cluster, proxy, table):
     assert proxy.db.table(table.name).set("k").first_match().value == b"b"
 
 
+def test_one_answer_about_a_set_reads_few_values(proxy, db, table, cas):
+    with db.batch() as batch:
+        for number in range(1_100):
+            batch.put(table, "k", b"", sort=b"v%04d" % number)
+    edges = [b"", b"/../", b"x" * 1_023, b"x" * 1_024]
+    for value in edges:
+        table.set("k").add(value)
+    table.put("k", b"not a member", sort=b"vitem")
+    values, replies = proxy.db.table(table.name, strict=True).set("k"), []
+
+    def record(forward):
+        replies.append(response := forward())
+        return response
+
+    proxy.default = record
+    for value in [*edges, b"1099"]:
+        assert value in values
+    for value in b"109", b"item", b"y" * 1_024:
+        assert value not in values
+    assert len(proxy.bodies) == 8 and max(len(reply.data) for reply in replies) < 4_000
+    assert values.first_match().value == b"" and len(replies[-1].json()["values"]) == 16
+    with pytest.raises(quorate.Rejected):
+        cas.set("k").contains("a")
+
+
 def test_hung_node_is_skipped_and_its_late_attempt_has_no_effect(connect, cluster, db, cas):
     cas.add("k")
     cluster.suspend(node := cluster.node_of(db))
