@@ -6,15 +6,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_model::set::{RANGE_START, SetWrite, read};
 use quorate_protocol::types::{Address, AddressError};
-use quorate_protocol::wire::Cursor;
+use quorate_protocol::wire::{Cursor, RANGE_ITEMS_MAX};
 
 use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
 use crate::request::Put;
 use crate::shared::ClientInner;
 
-/// Number of set values fetched per request.
-const PAGE_ITEMS: u16 = 256;
+/// Number of set values in the first page of an iteration, whose caller may want only one.
+const FIRST_PAGE_ITEMS: u16 = 16;
+/// The factor by which each further page grows, so that the third one is full.
+const PAGE_GROWTH: u16 = 8;
 
 /// A handle to a sorted set of distinct values stored under one key.
 ///
@@ -46,6 +48,8 @@ pub struct SetEntry {
     rest: VecDeque<(Bytes, Cursor)>,
     /// The cursor for the next page.
     next: Option<Cursor>,
+    /// The limit with which the current page was read.
+    limit: u16,
 }
 
 impl SetEntry {
@@ -86,33 +90,32 @@ impl ValueSet {
 
     /// Returns the first value of the set, or `None` if the set is empty.
     pub async fn first_match(&self) -> Result<Option<SetEntry>, ClientError> {
-        self.read(None).await
+        self.read(None, FIRST_PAGE_ITEMS).await
     }
 
-    /// Returns the value after `found`. Values are fetched 256 at a time, so a recently removed one can still appear.
+    /// Returns the value after `found`. Values are fetched in pages, so a recently removed one can still appear.
     pub async fn next_match(&self, found: SetEntry) -> Result<Option<SetEntry>, ClientError> {
-        let SetEntry { mut rest, next, .. } = found;
+        let SetEntry { mut rest, next, limit, .. } = found;
         match (rest.pop_front(), next) {
-            (Some((value, at)), next) => Ok(Some(SetEntry { value, cursor: at, rest, next })),
-            (None, Some(next)) => self.read(Some(next)).await,
+            (Some((value, at)), next) => Ok(Some(SetEntry { value, cursor: at, rest, next, limit })),
+            (None, Some(next)) => self.read(Some(next), (limit * PAGE_GROWTH).min(RANGE_ITEMS_MAX)).await,
             (None, None) => Ok(None),
         }
     }
 
     /// Returns the first value of the set after `cursor`.
     pub async fn match_after(&self, cursor: &Cursor) -> Result<Option<SetEntry>, ClientError> {
-        self.read(Some(cursor.clone())).await
+        self.read(Some(cursor.clone()), FIRST_PAGE_ITEMS).await
     }
 
-    async fn read(&self, mut after: Option<Cursor>) -> Result<Option<SetEntry>, ClientError> {
+    async fn read(&self, mut after: Option<Cursor>, limit: u16) -> Result<Option<SetEntry>, ClientError> {
         self.first.table().require_ordinary("sets")?;
         let items = ClientItemStore::new(&self.shared, self.shared.timeouts.request);
         loop {
-            let (found, next) =
-                read(&items, &self.first, self.shared.quorums.options(), PAGE_ITEMS, after.as_ref()).await?;
+            let (found, next) = read(&items, &self.first, self.shared.quorums.options(), limit, after.as_ref()).await?;
             let mut rest = VecDeque::from(found);
             if let Some((value, at)) = rest.pop_front() {
-                return Ok(Some(SetEntry { value, cursor: at, rest, next }));
+                return Ok(Some(SetEntry { value, cursor: at, rest, next, limit }));
             }
             // A page can be empty if it covers only removed values.
             let Some(next) = next else { return Ok(None) };

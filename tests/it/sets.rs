@@ -45,6 +45,30 @@ fn cursor_returns_each_value_once_while_nodes_restart() {
     assert_eq!(found, expected);
 }
 
+/// A cursor returns the values that it has fetched, even if they have been removed since.
+#[test]
+#[ignore = "system"]
+fn first_match_fetches_only_a_small_page() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let runtime = runtime();
+    let client = cluster.client(&runtime);
+    let values = client.values("t".into(), "k".into()).expect("the key is valid");
+    let all: Vec<_> = (0..40).map(|number| format!("{number:02}")).collect();
+    for value in &all {
+        runtime.block_on(values.add(value.clone()).send()).expect("the request failed");
+    }
+    let mut cursor = runtime.block_on(values.first_match()).expect("the request failed");
+    for value in &all {
+        runtime.block_on(values.remove(value.clone()).send()).expect("the request failed");
+    }
+    let mut fetched = 0;
+    while let Some(at) = cursor {
+        fetched += 1;
+        cursor = runtime.block_on(values.next_match(at)).expect("the request failed");
+    }
+    assert_eq!(fetched, 16);
+}
+
 #[test]
 #[ignore = "system"]
 fn set_deduplicates_values_of_any_length() {
