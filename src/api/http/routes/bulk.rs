@@ -36,8 +36,11 @@ use crate::{path, response};
 const KEY_CONCURRENCY: usize = 32;
 /// The number of items in the first page of a key. Most keys have only one, and a step stays as large as a batch.
 const FIRST_PAGE_ITEMS: u16 = 4;
-/// The number of items in each later page, which is one step.
-const PAGE_ITEMS: u16 = 128;
+/// The factor by which each further page of a key grows. A request that stops keeps only the position of its first
+/// unfinished key, so the later keys must not get far ahead.
+const PAGE_GROWTH: u16 = 4;
+/// The number of items in one step, and so in the largest page.
+const STEP_ITEMS: u16 = 128;
 
 /// The position at which an operation continues.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,6 +128,31 @@ impl BulkParams {
     }
 }
 
+/// The next page of each unfinished key with its limit, in the order of the listing.
+struct PendingPages(Vec<(KeyPosition, u16)>);
+
+impl PendingPages {
+    fn new(keys: Vec<KeyPosition>, limit: u16) -> Self {
+        Self(keys.into_iter().map(|position| (position, limit)).collect())
+    }
+
+    /// Removes as many of the first pages as fit into one step.
+    fn take_step(&mut self) -> Vec<(KeyPosition, u16)> {
+        let totals = self.0.iter().scan(0, |total: &mut u16, (_, limit)| {
+            *total += *limit;
+            Some(*total)
+        });
+        let count = totals.take_while(|total| *total <= STEP_ITEMS).count();
+        self.0.drain(..count).collect()
+    }
+
+    /// Puts back the keys that a step has not finished, given their new positions and the limits that they had.
+    fn put_back(&mut self, unfinished: Vec<(KeyPosition, u16)>) {
+        let pages = unfinished.into_iter().map(|(position, limit)| (position, (limit * PAGE_GROWTH).min(STEP_ITEMS)));
+        self.0.splice(..0, pages);
+    }
+}
+
 /// The part of an operation that one request executes.
 pub(super) struct BulkRun<'a> {
     state: &'a AppState,
@@ -170,7 +198,7 @@ impl<'a> BulkRun<'a> {
             let step = listing.take_next();
             if !matches!(step, ListingStep::Item(_)) || keys.len() == KEY_CONCURRENCY {
                 is_started |= !keys.is_empty();
-                if let Some(next) = self.keys(std::mem::take(&mut keys)).await? {
+                if let Some(next) = self.keys(std::mem::take(&mut keys), FIRST_PAGE_ITEMS).await? {
                     return Ok(Some(BulkCursor::Key(next)));
                 }
             }
@@ -202,34 +230,30 @@ impl<'a> BulkRun<'a> {
         }
     }
 
-    /// Processes consecutive keys of a listing. Returns the first page that is left, if any.
-    async fn keys(&mut self, keys: Vec<KeyPosition>) -> Result<Option<KeyPosition>, ApiError> {
-        let pages = join_all(keys.into_iter().map(|position| self.page(position, FIRST_PAGE_ITEMS))).await;
-        let mut unfinished = Vec::new();
-        for (counts, next) in pages {
-            self.counts.add(counts);
-            unfinished.push(next);
-        }
-        let unfinished: Vec<_> = unfinished.into_iter().collect::<Result<_, _>>()?;
-        for position in unfinished.into_iter().flatten() {
-            let next = if self.should_stop() { Some(position) } else { self.key(position).await? };
-            if next.is_some() {
-                return Ok(next);
+    /// Processes consecutive keys of a listing, starting with pages of `limit` items. Takes at least one step, and
+    /// returns the first page that is left, if any.
+    async fn keys(&mut self, keys: Vec<KeyPosition>, limit: u16) -> Result<Option<KeyPosition>, ApiError> {
+        let mut pending = PendingPages::new(keys, limit);
+        loop {
+            let (positions, limits): (Vec<_>, Vec<_>) = pending.take_step().into_iter().unzip();
+            let pages: Vec<_> =
+                positions.into_iter().zip(&limits).map(|(position, limit)| self.page(position, *limit)).collect();
+            let results = join_all(pages).await;
+            let mut unfinished = Vec::new();
+            for ((counts, next), limit) in results.into_iter().zip(limits) {
+                self.counts.add(counts);
+                unfinished.extend(next.map(|next| next.map(|position| (position, limit))).transpose());
+            }
+            pending.put_back(unfinished.into_iter().collect::<Result<_, _>>()?);
+            if pending.0.is_empty() || self.should_stop() {
+                return Ok(pending.0.into_iter().next().map(|(position, _)| position));
             }
         }
-        Ok(None)
     }
 
     /// Processes at least one page of a key. Returns the next page, or `None` at the end of the key.
-    async fn key(&mut self, mut position: KeyPosition) -> Result<Option<KeyPosition>, ApiError> {
-        loop {
-            let (counts, next) = self.page(position, PAGE_ITEMS).await;
-            self.counts.add(counts);
-            match next? {
-                Some(next) if !self.should_stop() => position = next,
-                next => return Ok(next),
-            }
-        }
+    async fn key(&mut self, position: KeyPosition) -> Result<Option<KeyPosition>, ApiError> {
+        self.keys(vec![position], STEP_ITEMS).await
     }
 
     /// Processes one page. Returns its finished items even if it fails.
@@ -313,6 +337,28 @@ mod tests {
             assert!(matches!(error.code, crate::error::ErrorCode::Failed(code) if code.may_have_applied()));
             assert!(error.message.contains("deleted 3 items") && error.message.ends_with("cause"), "{error}");
         }
+    }
+
+    #[test]
+    fn keys_of_several_pages_share_their_steps_and_finish_in_order() {
+        let key = |number: usize| {
+            KeyPosition::start(&Address::new("t".into(), number.to_string().into(), Bytes::new()).unwrap())
+        };
+        let keys: Vec<_> = (0..KEY_CONCURRENCY).map(key).collect();
+        let mut pending = PendingPages::new(keys.clone(), FIRST_PAGE_ITEMS);
+        let mut widths = Vec::new();
+        let mut finished = Vec::new();
+        while !pending.0.is_empty() {
+            let step = pending.take_step();
+            widths.push(step.len());
+            // Each key ends within its second page.
+            let (unfinished, done): (Vec<_>, Vec<_>) =
+                step.into_iter().partition(|(_, limit)| *limit == FIRST_PAGE_ITEMS);
+            finished.extend(done.into_iter().map(|(position, _)| position));
+            pending.put_back(unfinished);
+        }
+        assert_eq!(widths, [32, 8, 8, 8, 8]);
+        assert_eq!(finished, keys);
     }
 
     #[test]
