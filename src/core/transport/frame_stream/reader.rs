@@ -14,6 +14,7 @@
 //! The limit still applies if quinn processes over 1,024 packets of a stream before the reader's task is polled.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
@@ -34,6 +35,9 @@ const WINDOW_BYTES_PER_PIECE: usize = 1024;
 /// The number of pieces that any window allows.
 const PIECES_MIN: usize = 1024;
 
+/// Buffered data by offset. quinn returns no byte twice, so pieces never overlap.
+type Pieces = BTreeMap<u64, Vec<u8>>;
+
 /// The reader of one QUIC stream. All its methods are cancel safe.
 #[derive(Debug)]
 pub(crate) struct StreamReader<'a> {
@@ -41,8 +45,7 @@ pub(crate) struct StreamReader<'a> {
     window: &'a ReceiveWindow,
     /// The offset of the next byte to return.
     offset: u64,
-    /// The buffered data by offset. quinn returns no byte twice, so pieces never overlap.
-    pieces: BTreeMap<u64, Vec<u8>>,
+    pieces: Pieces,
     /// Whether quinn may still have duplicates of the bytes before `offset`, which only ordered reads discard.
     is_ordered: bool,
     /// The outcome of the stream, which is reported after the buffered data.
@@ -125,18 +128,67 @@ impl<'a> StreamReader<'a> {
     /// Copies `chunk`, which would otherwise keep all packets of one system call in memory.
     fn buffer(&mut self, Chunk { offset, bytes }: &Chunk) {
         self.window.withhold(bytes.len());
-        if let Some((start, previous)) = self.pieces.range_mut(..*offset).next_back()
-            && start + previous.len() as u64 == *offset
-        {
-            if previous.len() + bytes.len() <= PIECE_BYTES_MAX {
-                return previous.extend_from_slice(bytes);
-            }
+        if let Err(error) = insert_chunk(&mut self.pieces, *offset, bytes, self.window.size()) {
+            self.end = Some(Err(error));
+        }
+    }
+}
+
+/// Adds `bytes` at `offset` to `pieces`. Fails if there are then more pieces than a window of `window_bytes` allows.
+///
+/// The chunk is joined with both of its neighbors, as far as their sizes permit. A gap that has been filled therefore
+/// no longer counts toward the limit, however long the reader pauses.
+fn insert_chunk(pieces: &mut Pieces, offset: u64, bytes: &[u8], window_bytes: usize) -> Result<(), SessionError> {
+    let mut start = offset;
+    let mut joined_bytes = bytes.len();
+    if let Some((previous_start, previous)) = pieces.range_mut(..offset).next_back()
+        && *previous_start + previous.len() as u64 == offset
+    {
+        if previous.len() + bytes.len() <= PIECE_BYTES_MAX {
+            start = *previous_start;
+            joined_bytes += previous.len();
+        } else {
             previous.shrink_to_fit();
         }
-        self.pieces.insert(*offset, bytes.to_vec());
-        let limit = PIECES_MIN.max(self.window.size() / WINDOW_BYTES_PER_PIECE);
-        if self.pieces.len() > limit {
-            self.end = Some(Err(SessionError::TooManyGaps(limit)));
+    }
+    let next = match pieces.entry(offset + bytes.len() as u64) {
+        Entry::Occupied(next) if joined_bytes + next.get().len() <= PIECE_BYTES_MAX => next.remove(),
+        _ => Vec::new(),
+    };
+    let piece = pieces.entry(start).or_default();
+    piece.reserve(bytes.len() + next.len());
+    piece.extend_from_slice(bytes);
+    piece.extend_from_slice(&next);
+    let limit = PIECES_MIN.max(window_bytes / WINDOW_BYTES_PER_PIECE);
+    if pieces.len() > limit { Err(SessionError::TooManyGaps(limit)) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_gaps_than_the_window_allows_are_an_error() {
+        for (window_bytes, limit) in [(128 * 1024, 1024), (4 * 1024 * 1024, 4096)] {
+            let mut pieces = Pieces::new();
+            let mut add_gap = |index: usize| insert_chunk(&mut pieces, 2 * index as u64 + 1, b"x", window_bytes);
+            (0..limit).try_for_each(&mut add_gap).unwrap();
+            assert!(matches!(add_gap(limit), Err(SessionError::TooManyGaps(found)) if found == limit));
         }
+    }
+
+    /// Regression test: each gap left a piece, so small packets with some loss ended the session of a paused reader.
+    #[test]
+    fn filled_gaps_do_not_count_toward_the_limit() {
+        const PACKET_BYTES: usize = 32;
+        let stream: Vec<u8> = (0..=250).cycle().take(128 * 1024).collect();
+        let mut pieces = Pieces::new();
+        // Every other packet arrives after its successor.
+        for index in 0..stream.len() / PACKET_BYTES {
+            let offset = (index ^ 1) * PACKET_BYTES;
+            insert_chunk(&mut pieces, offset as u64, &stream[offset..offset + PACKET_BYTES], stream.len()).unwrap();
+        }
+        let expected = (0..).step_by(PIECE_BYTES_MAX).zip(stream.chunks(PIECE_BYTES_MAX).map(<[u8]>::to_vec));
+        assert!(pieces == expected.collect::<Pieces>());
     }
 }
