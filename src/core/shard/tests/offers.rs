@@ -1,6 +1,7 @@
 //! Tests of I54 (offers are checked), in the order of the rules in `requests::offer`.
 
 use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::types::limits::VECTOR_ENTRIES_WARN;
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::wire::GetReply;
 
@@ -270,6 +271,44 @@ fn i54_p5_late_offer_is_not_covered_by_a_later_dot_and_does_not_undo_a_delete() 
         assert_eq!(cluster.stored_item(2, &k).versions()[0].value, "new");
         assert_all_read(&mut cluster, &k, 3, &[]);
     }
+}
+
+/// A dot of the coordinator that its copy lacks is otherwise the sign of a lost record, and replaces the actors of the
+/// whole partition.
+#[test]
+fn i54_p5_abandoned_dot_that_returns_changes_no_actor() {
+    let mut cluster = three_synced_nodes(Durability::Os);
+    let k = address("k");
+    cluster.put(0, &overwrite_request(&k, 1, "old")).unwrap_put();
+    let (request, [_, late]) = hold_offers(&mut cluster, &overwrite_request(&k, 2, "new"));
+    isolate(&mut cluster, 2);
+    let repeated = cluster.wait_response(request).unwrap_put().dot;
+    heal_network(&mut cluster);
+    cluster.deliver(late);
+    let abandoned = cluster.stored_item(2, &k).versions()[0].dot;
+    assert!(!cluster.stored_item(0, &k).knows(abandoned));
+    run_exchanges(&mut cluster);
+    assert!(cluster.stored_item(0, &k).knows(abandoned));
+    let next = cluster.put(0, &overwrite_request(&k, 3, "next")).unwrap_put().dot;
+    assert_eq!(next.actor(), repeated.actor());
+}
+
+/// Every undecided offer gives its item a new actor.
+#[test]
+fn i54_p5_item_with_a_long_version_vector_is_not_offered() {
+    let mut cluster = three_nodes();
+    let k = address("k");
+    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Offer));
+    for id in 1..=VECTOR_ENTRIES_WARN as u128 {
+        cluster.put(0, &overwrite_request(&k, id, "v")).unwrap_put();
+        // Offers pause for this long.
+        cluster.step(Duration::from_secs(1));
+    }
+    // The actor of the last undecided offer's repeat enters the vector with the next write.
+    assert_eq!(cluster.stored_item(0, &k).vector().len(), VECTOR_ENTRIES_WARN / 2 + 1);
+    heal_network(&mut cluster);
+    assert!(guess(&mut cluster, &k).is_none());
+    assert_eq!(frames_of(&mut cluster, &overwrite_request(&address("other"), 1_000, "v")), ONE_ROUND);
 }
 
 /// The basis lacks a write, so a restart that merged the offered record would leave that write as a sibling.
