@@ -24,7 +24,8 @@ pub(crate) struct RestoreLoop {
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     if sim.nodes[usize::from(node_idx)].restore_loop.is_none() && degraded::try_degrade(sim, node_idx) {
         let node = &mut sim.nodes[usize::from(node_idx)];
-        let (backup, restores_left) = (node.disk.image(), 2 * QUIET_EPOCHS);
+        let backup = node.disk.image();
+        let restores_left = 2 * QUIET_EPOCHS;
         node.restore_loop = Some(RestoreLoop { backup, restored_in: sim.purge.epoch, restores_left });
     }
 }
@@ -42,6 +43,7 @@ pub(crate) fn poll(sim: &mut SimCluster, node_idx: u16) {
     process::replace_disk(sim, node_idx, state.backup.clone(), "it is restored from the previous epoch's backup");
     // A node is in the current epoch by now, and is admitted in the same one.
     state.backup.boot_record.set_purge_record(purge_record);
-    (state.restored_in, state.restores_left) = (sim.purge.epoch, state.restores_left - 1);
+    state.restored_in = sim.purge.epoch;
+    state.restores_left -= 1;
     sim.nodes[at].restore_loop = Some(state);
 }

@@ -42,7 +42,8 @@ fn many_overwrites_leave_one_value_per_coordinator_with_one_pre_read_each() {
 /// The kept writes have lower dots of the same actor than the replaced one, so the version vector covers them.
 #[test]
 fn overwrite_keeps_concurrent_writes_that_have_a_context() {
-    let (mut cluster, k) = (three_nodes().without_offers(), address("k"));
+    let mut cluster = three_nodes().without_offers();
+    let k = address("k");
     let token = cluster.put(0, &overwrite_request(&k, 1, "old")).unwrap_put().token;
     let last = cluster.send_put(0, &overwrite_request(&k, 2, "last"));
     overtake(&mut cluster, last, |cluster| {
@@ -59,7 +60,8 @@ fn overwrite_keeps_concurrent_writes_that_have_a_context() {
 
 #[test]
 fn delete_replaces_concurrent_deletes_but_no_concurrent_value() {
-    let (mut cluster, k) = (three_nodes().without_offers(), address("k"));
+    let mut cluster = three_nodes().without_offers();
+    let k = address("k");
     cluster.send_put(0, &overwrite_request(&k, 1, "added"));
     for id in 2..10 {
         cluster.send_put(0, &blind_delete_request(&k, id));
@@ -90,7 +92,8 @@ fn overtaken_attempt_does_not_replace_a_later_overwrite() {
 
 #[test]
 fn replacing_a_concurrent_retry_also_replaces_its_stranded_attempt() {
-    let (mut cluster, k) = (three_nodes().without_offers(), address("k"));
+    let mut cluster = three_nodes().without_offers();
+    let k = address("k");
     let retried = generated_overwrite(&cluster, &k, "retried");
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
     cluster.send_put(2, &retried);
@@ -106,7 +109,8 @@ fn replacing_a_concurrent_retry_also_replaces_its_stranded_attempt() {
 #[test]
 fn overwrite_without_a_read_quorum_is_not_replaceable() {
     for bug in [None, Some(InjectedBug::ReplaceableWithoutQuorum)] {
-        let (mut cluster, k) = (three_nodes().without_offers(), address("k"));
+        let mut cluster = three_nodes().without_offers();
+        let k = address("k");
         cluster.inject_bug(bug);
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::PreRead));
         cluster.put(0, &overwrite_request(&k, 1, "v").sloppy(1)).unwrap_put();
