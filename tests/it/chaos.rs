@@ -95,6 +95,8 @@ fn inject(cluster: &mut ProxiedCluster, fault: Fault) {
 /// request.
 fn run_faults(faults: &[Fault]) {
     let mut cluster = ProxiedCluster::start_with(|cluster| cluster.set_purge_after("2s"));
+    // The faults must hit offers, and not only pre-reads.
+    cluster.wait_for_offers("PUT", "/v1/kv/probe/offers", b"1");
     let strict = StrictWorkload::new();
     for fault in faults {
         run_fault(&mut cluster, &strict, *fault);

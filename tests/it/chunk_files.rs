@@ -253,6 +253,16 @@ impl LoopDisk {
     pub(crate) fn run(&self, line: &str) {
         shell(&format!("PATH=$PATH:/sbin; {line}"), self.0.path()).expect_code(0);
     }
+
+    /// Discards all that the file system has not written yet. Every access fails until [`Self::remount`].
+    pub(crate) fn cut_power(&self) {
+        // This is EXT4_IOC_SHUTDOWN, with the flag that discards the journal and all dirty pages.
+        self.run(r#"python3 -c 'import fcntl, os; fcntl.ioctl(os.open("mount", 0), 0x8004587d, b"\2\0\0\0")'"#);
+    }
+
+    pub(crate) fn remount(&self) {
+        self.run("umount mount && mount -o loop image mount");
+    }
 }
 
 impl Drop for LoopDisk {

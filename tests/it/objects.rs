@@ -7,7 +7,7 @@ use futures_util::{TryStreamExt as _, stream};
 use quorate_client::{Client, wall_clock_now};
 use quorate_model::objects::ObjectPath;
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, Hlc, WriteId};
+use quorate_protocol::types::{Address, Hlc, OBJECTS_TABLE, WriteId};
 use quorate_protocol::wire::{Body as _, Kind, UpdateRequest};
 use serde_json::json;
 
@@ -112,6 +112,16 @@ pub(crate) fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -
         count += 1;
     }
     Ok(count)
+}
+
+/// Waits until `bucket` has the record of a shared upload, whose sort key starts with two zero bytes.
+pub(crate) fn wait_for_shared_upload(cluster: &TestCluster, bucket: &'static str) {
+    let first = Address::new(OBJECTS_TABLE.into(), bucket.into(), "\0\0".into()).expect("the address is valid");
+    wait_for_slowly(&format!("{bucket} has a shared upload"), || {
+        let page = cluster.with_client(async |client| client.range(first.clone()).prefix().send().await);
+        let uploads = page.map_err(|error| error.to_string())?.items;
+        if uploads.is_empty() { Err("it has none".to_owned()) } else { Ok(()) }
+    });
 }
 
 #[test]

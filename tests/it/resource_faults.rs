@@ -178,8 +178,7 @@ impl Scenario {
 
     fn inject(&mut self) {
         if let Some(disk) = &self.disk {
-            // This is EXT4_IOC_SHUTDOWN, with the flag that discards the journal and all dirty pages.
-            disk.run(r#"python3 -c 'import fcntl, os; fcntl.ioctl(os.open("mount", 0), 0x8004587d, b"\2\0\0\0")'"#);
+            disk.cut_power();
         }
         for &node in self.nodes {
             match self.fault {
@@ -194,7 +193,7 @@ impl Scenario {
 
     fn repair(&mut self) {
         if let Some(disk) = &self.disk {
-            disk.run("umount mount && mount -o loop image mount");
+            disk.remount();
         }
         for &node in self.nodes {
             match self.fault {

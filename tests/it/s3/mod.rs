@@ -5,6 +5,7 @@ mod default_settings;
 mod frozen_node;
 mod transfers;
 mod versions;
+mod write_faults;
 
 use std::fs;
 use std::io::{ErrorKind, Read};

@@ -25,7 +25,9 @@ def choose_node(request, **_):
 
 
 def body(number):
-    """An even version has one chunk, and an odd one is stored inline."""
+    """An odd version is stored inline. An even one has one chunk, or two in every tenth case."""
+    if number % 20 == 2:
+        return b"%04d" % number * 270_000
     return b"%04d" % number * (1 if number % 2 else 3_000)
 
 

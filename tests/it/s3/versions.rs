@@ -6,7 +6,7 @@ use quorate_protocol::types::{OBJECT_GC_TABLE, OBJECTS_TABLE, VERSIONS_TABLE};
 
 use super::S3Cluster;
 use crate::clock_skew::{clock_shim, set_clock};
-use crate::objects::count_chunks;
+use crate::objects::{count_chunks, wait_for_shared_upload};
 use crate::support::backup::{Repository, Site};
 use crate::support::cluster::{ClusterOptions, runtime};
 use crate::support::command::shell;
@@ -65,10 +65,10 @@ fn skip_time(s3: &mut S3Cluster, ahead: i64) {
     s3.cluster.wait_all_ready();
 }
 
-/// Returns the items of the bucket `history` in `table`, as lines of JSON.
-fn list_items(s3: &S3Cluster, table: &str) -> Vec<String> {
+/// Returns the items of `bucket` in `table`, as lines of JSON.
+fn list_items(s3: &S3Cluster, bucket: &str, table: &str) -> Vec<String> {
     wait_for_slowly(&format!("{table} is listed"), || {
-        let listed = s3.cluster.quorate().args(["range", "history", "--table", table, "--json"]).run();
+        let listed = s3.cluster.quorate().args(["range", bucket, "--table", table, "--json"]).run();
         match listed.code {
             Some(0 | 4) => Ok(listed.text().lines().map(String::from).collect()),
             _ => Err(listed.to_string()),
@@ -76,8 +76,8 @@ fn list_items(s3: &S3Cluster, table: &str) -> Vec<String> {
     })
 }
 
-fn wait_for_items(s3: &S3Cluster, table: &str, expected: usize) {
-    wait_for_slowly(&format!("{table} has {expected} items"), || match list_items(s3, table) {
+fn wait_for_items(s3: &S3Cluster, bucket: &str, table: &str, expected: usize) {
+    wait_for_slowly(&format!("{table} has {expected} items"), || match list_items(s3, bucket, table) {
         items if items.len() == expected => Ok(()),
         items => Err(items.join("\n")),
     });
@@ -92,10 +92,45 @@ fn wait_for_chunks(s3: &S3Cluster, expected: usize) {
     });
 }
 
+/// Advances the clocks until object GC has ended the uploads that crashes have left in `bucket`, which has `objects`
+/// heads. Returns the seconds by which the clocks are then ahead.
+pub(super) fn abandon_uploads(s3: &mut S3Cluster, bucket: &str, objects: usize) -> i64 {
+    // A scan lists the tombstones of chunks until they are purged.
+    s3.cluster.as_admin("cluster set purge_after=3s --allow-repeated-writes").expect_code(0);
+
+    // Object GC abandons the uploads that the crashes have left after a week at most, and then waits for readers.
+    let mut later = 8 * 24 * HOUR;
+    skip_time(s3, later);
+    wait_for_items(s3, bucket, OBJECTS_TABLE, objects);
+    // The check of a shared upload only schedules those of its unreferenced extents.
+    for _ in 0..2 {
+        let due = list_items(s3, bucket, OBJECT_GC_TABLE);
+        later += 2 * HOUR;
+        skip_time(s3, later);
+        // The queue need not be empty yet: a collector postpones a check if another one has just changed the same head.
+        wait_for_slowly("the due checks have run", || {
+            let mut records = list_items(s3, bucket, OBJECT_GC_TABLE).into_iter();
+            records.find(|record| due.contains(record)).map_or(Ok(()), Err)
+        });
+    }
+    later
+}
+
+/// Waits until a bucket without objects has no record, and the cluster has no chunk. The clocks are `later` seconds
+/// ahead.
+pub(super) fn wait_until_nothing_remains(s3: &mut S3Cluster, bucket: &str, later: i64) {
+    skip_time(s3, later + 2 * HOUR);
+    for table in [OBJECT_GC_TABLE, OBJECTS_TABLE, VERSIONS_TABLE] {
+        wait_for_items(s3, bucket, table, 0);
+    }
+    wait_for_chunks(s3, 0);
+}
+
 #[test]
 #[ignore = "system"]
 fn acknowledged_versions_survive_crashes_and_gc_and_leave_nothing_once_deleted() {
     const SCRIPT: &str = "version_writers.py";
+    const BUCKET: &str = "history";
     const PUTS: usize = 800;
 
     let mut s3 = S3Cluster::start(ClusterOptions::DURABLE);
@@ -103,30 +138,13 @@ fn acknowledged_versions_survive_crashes_and_gc_and_leave_nothing_once_deleted()
     s3.crash_each_node(writers, 30).join().expect("the writers' thread panicked").expect_code(0);
     let acknowledged = fs::read_to_string(s3.cluster.path("acknowledged")).expect("the log exists");
     assert_eq!(acknowledged.lines().count(), PUTS);
-    // A scan lists the tombstones of chunks until they are purged.
-    s3.cluster.as_admin("cluster set purge_after=3s --allow-repeated-writes").expect_code(0);
+    wait_for_shared_upload(&s3.cluster, BUCKET);
 
-    // Object GC abandons the uploads that the crashes have left after a week at most, and then waits for readers.
-    let mut later = 8 * 24 * HOUR;
-    skip_time(&mut s3, later);
-    wait_for_items(&s3, OBJECTS_TABLE, 1);
-    // The check of a shared upload only schedules those of its unreferenced extents.
-    for _ in 0..2 {
-        let due = list_items(&s3, OBJECT_GC_TABLE);
-        later += 2 * HOUR;
-        skip_time(&mut s3, later);
-        // The queue need not be empty yet: a collector postpones a check if another one has just changed the same head.
-        wait_for_slowly("the due checks have run", || {
-            list_items(&s3, OBJECT_GC_TABLE).into_iter().find(|record| due.contains(record)).map_or(Ok(()), Err)
-        });
-    }
-    wait_for_chunks(&s3, PUTS / 2);
+    let later = abandon_uploads(&mut s3, BUCKET, 1);
+    // Half of the versions have a chunk, and one in twenty has a second.
+    wait_for_chunks(&s3, PUTS / 2 + PUTS / 20);
     let clock = format!("LD_PRELOAD={} WALL_CLOCK_AHEAD={later}", clock_shim(&s3.cluster));
     s3.run_script_with(&format!("{clock} STEP=delete"), SCRIPT);
 
-    skip_time(&mut s3, later + 2 * HOUR);
-    for table in [OBJECT_GC_TABLE, OBJECTS_TABLE, VERSIONS_TABLE] {
-        wait_for_items(&s3, table, 0);
-    }
-    wait_for_chunks(&s3, 0);
+    wait_until_nothing_remains(&mut s3, BUCKET, later);
 }

@@ -406,6 +406,23 @@ impl TestCluster {
         }
     }
 
+    /// Repeats a strict overwrite or record update through n1 until the cluster offers it. Without an offer, each of
+    /// them makes a peer serve a read.
+    pub(crate) fn wait_for_offers(&self, method: &str, path: &str, body: &[u8]) {
+        /// The number of writes in one sample, which far exceeds the reads of background jobs.
+        const WRITES: u32 = 100;
+
+        let http = self.http(0);
+        let target = format!("{path}?quorum=strict");
+        let count_reads = || self.total(r#"quorate_replica_requests_total{operation="read"}"#);
+        wait_for(&format!("{method} {path} is offered"), || {
+            let before = count_reads();
+            (0..WRITES).try_for_each(|_| http.try_request(method, &target, &[], body)?.check_status(200))?;
+            let reads = count_reads() - before;
+            if reads < f64::from(WRITES) { Ok(()) } else { Err(format!("{reads} reads for {WRITES} writes")) }
+        });
+    }
+
     /// Loads the credentials named `identity` from `certs/`.
     pub(crate) fn credentials(&self, identity: &str) -> Credentials {
         Credentials::load_at(&self.credential_files(identity), CertTime::now())
