@@ -163,8 +163,12 @@ impl Envelope {
     /// Returns the stored form.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let image_bytes = self.content.image.as_ref().map_or(0, |image| image.stored().len());
-        let mut output = Vec::with_capacity(48 + image_bytes + self.receipts.bytes());
+        let pending_bytes = match &self.pending {
+            None => 0,
+            Some(Pending::Intent(intent)) => 64 + intent.change.as_ref().map_or(0, Content::bytes),
+            Some(Pending::Event(event)) => 64 + event.old_image.as_ref().map_or(0, |image| image.stored().len()),
+        };
+        let mut output = Vec::with_capacity(48 + self.content.bytes() + pending_bytes + self.receipts.bytes());
         output.push(FORMAT);
         write_integer(self.definition_version, &mut output);
         let receipts_section = if self.receipts == Receipts::default() { 0 } else { SECTION_RECEIPTS };
@@ -247,6 +251,11 @@ fn read_entries(reader: &mut Reader<'_>, sections: u8) -> Option<Vec<EntryName>>
 }
 
 impl Content {
+    /// Returns the approximate stored size.
+    fn bytes(&self) -> usize {
+        self.image.as_ref().map_or(0, |image| image.stored().len()) + size_of_val(self.entries.as_slice())
+    }
+
     fn write(&self, other_sections: u8, output: &mut Vec<u8>) {
         let image_section = if self.image.is_some() { SECTION_IMAGE } else { 0 };
         let entries_section = if self.entries.is_empty() { 0 } else { SECTION_ENTRIES };

@@ -68,7 +68,7 @@ pub(crate) async fn publish<S: Store>(
     let changes = event.split();
     let new_images = event.steps.iter().map(|step| step.old_image.as_ref()).chain([new_image]);
     let entries = changes.iter().zip(new_images).filter_map(|(change, new)| {
-        let record = StreamRecord::encode(change, new.map(|image| &**image), &definition.key_schema, stream.view)?;
+        let record = StreamRecord::encode(change, new, &definition.key_schema, stream.view)?;
         Some(SlotEntry { id: change.id, record })
     });
     // The records share one slot, so the ID of the first, which is that of the event, stands for all.

@@ -15,8 +15,8 @@ use serde::Serialize;
 use super::StreamViewType;
 use crate::envelope::{Cause, EVENT_CHANGES_MAX, Event};
 use crate::key::KeySchema;
-use crate::value::Item;
 use crate::value::stored::{Reader, write_image, write_integer, write_with_length};
+use crate::value::{Image, Item};
 use crate::{Error, ErrorKind};
 
 const FORMAT: u8 = 1;
@@ -108,23 +108,32 @@ pub(super) struct StreamRecord {
 
 impl StreamRecord {
     /// Encodes the record of `event`. There is none if the item is absent both before and after it.
-    pub(super) fn encode(event: &Event, new: Option<&Item>, schema: &KeySchema, view: StreamViewType) -> Option<Bytes> {
-        let old = event.old_image.as_deref();
+    ///
+    /// The images are copied in their stored form, and only the key is decoded.
+    pub(super) fn encode(
+        event: &Event,
+        new: Option<&Image>,
+        schema: &KeySchema,
+        view: StreamViewType,
+    ) -> Option<Bytes> {
+        let old = event.old_image.as_ref();
         let (name, image) = match (old, new) {
             (None, None) => return None,
             (None, Some(new)) => (EventName::Insert, new),
             (Some(_), Some(new)) => (EventName::Modify, new),
             (Some(old), None) => (EventName::Remove, old),
         };
-        let mut output = Vec::new();
+        let images = [(old, StreamViewType::OldImage), (new, StreamViewType::NewImage)]
+            .map(|(image, only)| image.filter(|_| view == only || view == StreamViewType::NewAndOldImages));
+        let image_bytes: usize = images.iter().flatten().map(|image| image.stored().len()).sum();
+        let mut output = Vec::with_capacity(128 + image_bytes);
         write_integer(event.time.as_millis(), &mut output);
         output.extend([event.cause as u8, name as u8]);
-        write_image(&schema.key_of(image), &mut output);
-        for (image, only) in [(old, StreamViewType::OldImage), (new, StreamViewType::NewImage)] {
-            let image = image.filter(|_| view == only || view == StreamViewType::NewAndOldImages);
+        write_image(&image.select(|attribute| schema.contains(attribute)), &mut output);
+        for image in images {
             output.push(image.is_some().into());
             if let Some(image) = image {
-                write_image(image, &mut output);
+                output.extend_from_slice(image.stored());
             }
         }
         Some(output.into())
@@ -160,6 +169,10 @@ mod tests {
     use crate::key::{KeyAttribute, KeyType};
     use crate::value::Value;
 
+    fn schema() -> KeySchema {
+        KeySchema { partition: KeyAttribute { name: "k".to_owned(), kind: KeyType::S }, sort: None }
+    }
+
     /// Returns a slot with the record of a TTL deletion.
     fn sample() -> Vec<u8> {
         let old_image = Some(Item::from([("k".to_owned(), Value::Null)]).into());
@@ -172,8 +185,7 @@ mod tests {
             old_image,
             steps: Vec::new(),
         };
-        let schema = KeySchema { partition: KeyAttribute { name: "k".to_owned(), kind: KeyType::S }, sort: None };
-        let record = StreamRecord::encode(&event, None, &schema, StreamViewType::OldImage).unwrap();
+        let record = StreamRecord::encode(&event, None, &schema(), StreamViewType::OldImage).unwrap();
         Slot::Records(vec![SlotEntry { id: event.id, record }]).encode()
     }
 
@@ -183,6 +195,22 @@ mod tests {
             &[b"\x01\x00", &7_u128.to_be_bytes(), b"\x0d\x09\x01\x02\x01\x01k\x00\x01\x01\x01k\x00\x00"];
         assert_eq!(sample(), golden.concat());
         assert_eq!(Slot::Seal.encode(), b"\x01\x01");
+    }
+
+    #[test]
+    fn record_has_both_images_although_neither_is_decoded() {
+        let keys = Item::from([("k".to_owned(), Value::Null)]);
+        let [old, new] = [false, true].map(|flag| {
+            Image::from(Item::from([("a".to_owned(), Value::Bool(flag)), ("k".to_owned(), Value::Null)])).undecoded()
+        });
+        let time = WallTime::from_millis(9);
+        let cause = Cause::User;
+        let event = Event { id: 7, stream: 1, slot: 0, time, cause, old_image: Some(old.clone()), steps: Vec::new() };
+        let record = StreamRecord::encode(&event, Some(&new), &schema(), StreamViewType::NewAndOldImages).unwrap();
+        assert!(!old.is_decoded() && !new.is_decoded());
+        let [old_image, new_image] = [old, new].map(|image| Some(Item::from(image)));
+        let expected = StreamRecord { time, cause, name: EventName::Modify, keys, old_image, new_image };
+        assert_eq!(StreamRecord::decode(&record), Ok(expected));
     }
 
     #[test]

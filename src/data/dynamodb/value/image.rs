@@ -1,7 +1,7 @@
 //! An item in its [stored form](super::stored), which is decoded only as far as a request needs it.
 //!
 //! A condition, a projection or an update decodes the top-level attributes that it names. An update copies the bytes of
-//! the others, and a response converts the bytes to JSON. Only indexes and streams decode the whole item.
+//! the others, and a response converts the bytes to JSON. Only indexes decode the whole item.
 
 use std::fmt;
 use std::ops::Deref;
@@ -50,6 +50,11 @@ impl Image {
     #[must_use]
     pub fn undecoded(&self) -> Self {
         Self::new(self.0.stored.clone(), self.0.size)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_decoded(&self) -> bool {
+        self.0.decoded.get().is_some()
     }
 
     /// Decodes the top-level attributes whose names are wanted.
