@@ -5,7 +5,8 @@
 //! itself, and does not delay the others.
 //!
 //! The batcher uses a trim point for one [`LEASE`] from the start of its read. That is as good as a read after each
-//! slot, because the sweeper waits for these leases before it deletes below a new trim point.
+//! slot, because the sweeper waits for these leases before it deletes below a new trim point. One read gives a
+//! lease to all of the node's batchers for the stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -16,7 +17,7 @@ use quorate_protocol::types::Instant;
 use quorate_protocol::wire::WritePurpose;
 use tokio::sync::oneshot;
 
-use super::log::{Log, SEARCH_SLOTS, too_busy};
+use super::log::{Log, SEARCH_SLOTS, TrimPoint, first_slot, too_busy};
 use super::slot::{SLOT_RECORDS_MAX, Slot, SlotEntry};
 use crate::tables::LEASE;
 use crate::{Database, Error, ErrorKind, InjectedBug, Store};
@@ -154,6 +155,14 @@ impl Batchers {
             batchers.retain(|_, batcher| Arc::strong_count(batcher) > 1);
         }
         BatcherHandle(batchers.entry((stream, shard)).or_default().clone())
+    }
+
+    /// Lets the batchers of `stream` use its trim points until `lease_end`.
+    fn lease_trim_points(&self, stream: u128, points: &[TrimPoint], lease_end: Instant) {
+        let batchers = self.0.lock();
+        for ((_, shard), batcher) in batchers.range((stream, 0)..=(stream, u8::MAX)) {
+            batcher.lock().trim_point = (first_slot(points, *shard), lease_end);
+        }
     }
 }
 
@@ -305,8 +314,9 @@ impl<S: Store> AppendTask<S> {
         let now = self.store.instant();
         let (mut trim_point, lease_end) = self.batcher.lock().trim_point;
         if now >= lease_end {
-            trim_point = self.log.trim_point(&self.store).await?;
-            self.batcher.lock().trim_point = (trim_point, now.after(LEASE));
+            let points = self.log.read_trim_points(&self.store).await?;
+            self.database.batchers.lease_trim_points(self.log.stream, &points, now.after(LEASE));
+            trim_point = first_slot(&points, self.log.shard);
         }
         let has_bug = |bug| self.database.has_bug(bug);
         let is_unchecked = has_bug(InjectedBug::NoTrimCheck) || !is_own && has_bug(InjectedBug::TrimCheckOnlyAtTheEnd);

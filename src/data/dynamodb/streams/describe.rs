@@ -11,7 +11,7 @@ use serde_json::{Value as Json, json};
 use super::StreamDefinition;
 use super::definition::StreamArn;
 use super::iterator::Position;
-use super::log::{TrimPoint, read_state};
+use super::log::{TrimPoint, first_slot, read_state};
 use crate::error::Violations;
 use crate::operations::Request;
 use crate::tables::{TableName, catalog, key_schema};
@@ -107,7 +107,7 @@ pub(crate) struct DescribeStream {
 }
 
 fn describe_shard(stream: &StreamDefinition, shard: u8, trim_points: &[TrimPoint]) -> Json {
-    let first = trim_points.get(usize::from(shard)).map_or(0, |point| point.first);
+    let first = first_slot(trim_points, shard);
     let mut range = json!({"StartingSequenceNumber": Position::start_of(first).sequence_number(shard)});
     if let Some(seal) = stream.seals.get(usize::from(shard)) {
         range["EndingSequenceNumber"] = Position::start_of(*seal).sequence_number(shard).into();

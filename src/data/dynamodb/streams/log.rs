@@ -57,6 +57,11 @@ pub(super) struct TrimPoint {
     pub(super) deleted: u64,
 }
 
+/// Returns the first slot that counts in the log of `shard`, by the trim points of its stream.
+pub(super) fn first_slot(points: &[TrimPoint], shard: u8) -> u64 {
+    points.get(usize::from(shard)).map_or(0, |point| point.first)
+}
+
 /// The log of one shard.
 #[derive(Debug, Clone)]
 pub(super) struct Log {
@@ -225,8 +230,12 @@ impl Log {
 
     /// Returns the first slot that counts.
     pub(super) async fn trim_point<S: Store>(&self, store: &S) -> Result<u64, Error> {
-        let (points, _) = read_state::<Vec<TrimPoint>, S>(store, &self.trim_points).await?;
-        Ok(points.get(usize::from(self.shard)).map_or(0, |point| point.first))
+        Ok(first_slot(&self.read_trim_points(store).await?, self.shard))
+    }
+
+    /// Reads the trim points of all logs of the stream, which are one item.
+    pub(super) async fn read_trim_points<S: Store>(&self, store: &S) -> Result<Vec<TrimPoint>, Error> {
+        read_state::<Vec<TrimPoint>, S>(store, &self.trim_points).await.map(|(points, _)| points)
     }
 
     /// Writes a slot unless it exists. Returns its content if it did.

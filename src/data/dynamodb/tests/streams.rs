@@ -540,6 +540,19 @@ fn write_with_a_stream_takes_at_most_eight_requests() {
 }
 
 #[test]
+fn one_read_of_the_trim_points_serves_the_writes_to_all_shards() {
+    let fixture = Fixture::with(BOTH, 16, RETENTION);
+    fixture.increment_at_once(10);
+    fixture.advance(Duration::from_secs(1));
+    fixture.take_requests();
+    for k in 0..10 {
+        fixture.increment(0, k).unwrap();
+    }
+    let reads = fixture.take_requests().iter().filter(|request| request.table == DYNAMODB_CATALOG_TABLE).count();
+    assert_eq!(reads, 2, "the definition and the trim points");
+}
+
+#[test]
 fn old_records_are_trimmed_only_by_an_agreed_clock() {
     let fixture = Fixture::new();
     fixture.count_to(3);
