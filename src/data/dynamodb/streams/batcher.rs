@@ -259,6 +259,10 @@ impl<S: Store> AppendTask<S> {
                 continue;
             }
             let purpose = self.batcher.lock().waiting.iter().map(|waiter| waiter.purpose).max().unwrap_or_default();
+            // Skip two writes that would only conflict. A wrong guess costs a read, and passes no slot.
+            if conflicts == 0 && self.log.guess_exists(&self.store, end + 1).await {
+                conflicts = 2;
+            }
             // After one conflict the next slot is probably free. After two, this node may be many slots behind.
             let result =
                 if conflicts % 3 == 2 { self.catch_up(end).await } else { self.put(end, batch, purpose).await };

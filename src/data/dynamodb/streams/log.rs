@@ -238,6 +238,11 @@ impl Log {
         read_state::<Vec<TrimPoint>, S>(store, &self.trim_points).await.map(|(points, _)| points)
     }
 
+    /// Returns whether this node's own copy has a slot. That proves nothing, because the slot may never be chosen.
+    pub(super) async fn guess_exists<S: Store>(&self, store: &S, number: u64) -> bool {
+        Snapshot::guess(store, &self.address(number)).await.is_some_and(|guess| guess.value.is_some())
+    }
+
     /// Writes a slot unless it exists. Returns its content if it did.
     pub(super) async fn put<S: Store>(&self, store: &S, number: u64, slot: &Slot) -> Result<Option<Slot>, Error> {
         let write = registers::write(store, self.address(number), Condition::Absent, Change::put(slot.encode()));

@@ -10,7 +10,7 @@ use quorate_protocol::types::DYNAMODB_CATALOG_TABLE;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::RequestKind::{Get, Write};
+use super::RequestKind::{Get, Range, Write};
 use super::items::{get, key, put_request};
 use super::write_path::{address, create_request};
 use super::{Fault, RequestKind, TestCluster, create_index_request, create_table_request, failure, with};
@@ -110,6 +110,34 @@ fn write_with_a_stream_stores_its_item_a_slot_and_the_cleared_item_without_a_rea
     for g in ["new", "hot"] {
         assert_eq!(requests_of(&cluster, "PutItem", put_request(&thing(g))), [Write; 3], "{g}");
     }
+}
+
+#[test]
+fn append_reads_the_log_at_once_if_it_guesses_two_conflicts() {
+    for (slots, append) in [(0, &[Write][..]), (1, &[Write, Write]), (2, &[Range, Write]), (5, &[Range, Write])] {
+        let cluster = with_stream();
+        put(&cluster, &key("b"));
+        for number in 0..slots {
+            cluster.call_at(1, "PutItem", put_request(&key(number))).unwrap();
+        }
+        let expected = [&[Write][..], append, &[Write]].concat();
+        assert_eq!(requests_of(&cluster, "PutItem", put_request(&thing("x"))), expected, "behind {slots} slots");
+        assert_eq!(changes(&cluster).len(), slots + 2);
+    }
+}
+
+#[test]
+fn i31_guessed_slots_that_are_never_chosen_leave_no_gap() {
+    let cluster = with_stream();
+    put(&cluster, &key("b"));
+    let chosen = cluster.state().items.clone();
+    for name in ["c", "d"] {
+        cluster.call_at(1, "PutItem", put_request(&key(name))).unwrap();
+    }
+    copy_items(&cluster);
+    cluster.state().items = chosen;
+    put(&cluster, &key("a"));
+    assert_eq!(changes(&cluster), ["b", "a"].map(|name| [Json::Null, key(name)]));
 }
 
 #[test]
