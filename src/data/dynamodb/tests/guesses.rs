@@ -4,17 +4,20 @@
 
 use std::time::Duration;
 
-use futures_util::future::join3;
+use futures_util::future::{join, join3};
+use quorate_model::item_store::{Attempt, ItemStore as _};
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::types::DYNAMODB_CATALOG_TABLE;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::RequestKind::{Get, Range, Write};
-use super::items::{get, key, put_request};
+use super::items::{get, key, key_request, put_request};
 use super::write_path::{address, create_request};
-use super::{Fault, RequestKind, TestCluster, create_index_request, create_table_request, failure, with};
-use crate::{ErrorKind, InjectedBug, REQUEST_TIMEOUT};
+use super::{
+    ADMIN, Fault, RequestKind, TestCluster, TestRequester, create_index_request, create_table_request, failure, with,
+};
+use crate::{ErrorKind, InjectedBug, Invocation, REQUEST_TIMEOUT};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -154,6 +157,36 @@ fn write_with_an_index_reads_its_item_only_below_format_level_5() {
     }
 }
 
+/// The first node's lease has no index yet, but its guess names the definition that has one.
+#[test]
+fn guess_that_reveals_an_index_is_dropped_below_format_level_5() {
+    let cluster = cluster_of(&json!({}));
+    cluster.state().formats = ClusterFormats::at(FormatLevel::OLDEST);
+    get(&cluster, "a");
+    let update = cluster.nodes[2].call("UpdateTable", create_index_request("things", "by-g", ("g", "S")));
+    let writes = cluster.after(SECOND / 50, async {
+        cluster.nodes[1].call("PutItem", put_request(&thing("x"))).await.unwrap();
+        copy_items(&cluster);
+        cluster.take_requests();
+        cluster.nodes[0].call("PutItem", put_request(&thing("y"))).await.unwrap();
+        cluster.take_requests()
+    });
+    let (updated, requests) = cluster.run(join(update, writes));
+    updated.unwrap();
+    let first = requests.iter().find(|request| request.table != DYNAMODB_CATALOG_TABLE).unwrap();
+    assert_eq!(first.kind, Get);
+}
+
+/// The writes are the row of the archive and the tombstone.
+#[test]
+fn receipts_are_archived_only_after_a_read() {
+    let cluster = cluster_of(&json!({}));
+    let invocation = Invocation::new(&[b"id".as_slice()], cluster.nodes[0].store.now(), Attempt::First);
+    let sdk = TestRequester { invocation: Some(invocation), ..ADMIN };
+    cluster.call_as(&sdk, "PutItem", put_request(&key("a"))).unwrap();
+    assert_eq!(requests_of(&cluster, "DeleteItem", key_request("a")), [Get, Write, Write]);
+}
+
 /// The writes are the record, two intents, the commit, two installs, and the end of the record.
 #[test]
 fn transaction_reads_none_of_its_items() {
@@ -176,6 +209,18 @@ fn i31_wrong_guess_appears_in_no_record_and_no_response() {
     }
     let images = [Json::Null, thing("first"), thing("unchosen"), thing("last")];
     assert_eq!(changes(&cluster), images.array_windows().cloned().collect::<Vec<[Json; 2]>>());
+}
+
+#[test]
+fn i31_event_of_a_guess_is_not_published() {
+    let cluster = with_stream();
+    put(&cluster, &thing("first"));
+    // The proposal keeps its event, because the log refuses the record.
+    cluster.fail_in(&cluster.definition("things").streams[0].id, Write, Fault::Fail(FailureCode::DiskFull));
+    propose(&cluster, &thing("unchosen"));
+    cluster.heal();
+    put(&cluster, &thing("last"));
+    assert_eq!(changes(&cluster), [[Json::Null, thing("first")], [thing("first"), thing("last")]]);
 }
 
 #[test]
@@ -251,6 +296,35 @@ fn i30_entry_whose_basis_is_ahead_of_its_item_is_kept() {
         assert_eq!(page.unwrap()["Count"], 0);
         assert_eq!(listed(&cluster, "x") == json!([thing("x")]), bug.is_none());
     }
+}
+
+/// Regression test: one fence produced the tombstone that a slow writer had guessed. That writer then succeeded, and
+/// named an entry that was deleted.
+#[test]
+fn i30_fence_below_the_basis_of_an_entry_is_repeated() {
+    let cluster = with_index();
+    let address = address(&cluster);
+    cluster.state().delete(address.clone());
+    let chosen = cluster.state().items.clone();
+    cluster.state().delete(address);
+    copy_items(&cluster);
+    cluster.state().items = chosen;
+    // The tombstones are ahead of this clock, so each write adds one to the revision. It also makes entries look old.
+    cluster.state().coordinator_lag_ms = 90_000;
+    let index = cluster.definition("things").indexes[0].id.clone();
+    let table = cluster.definition("things").storage().as_bytes().clone();
+    cluster.fail_if(Fault::DelayRequest(2 * SECOND), move |request| {
+        request.node == 1 && request.kind == Write && request.table == table
+    });
+    let write = cluster.nodes[1].call("PutItem", put_request(&thing("x")));
+    let read = cluster.after(SECOND / 2, async {
+        let page = cluster.nodes[2].call("Query", query("x")).await.unwrap();
+        assert_eq!(page["Count"], 0);
+        cluster.sleep(SECOND / 2).await;
+        assert!(cluster.addresses(&index).is_empty(), "the query deletes the first entry");
+    });
+    cluster.run(join(write, read)).0.unwrap();
+    assert_eq!(listed(&cluster, "x"), json!([thing("x")]));
 }
 
 #[test]
