@@ -109,7 +109,8 @@ fn put_writes_its_own_record_without_the_format_level_or_a_fitting_size() {
 #[test]
 fn reads_return_no_byte_of_the_trailer() {
     for size in [SIZE, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, LARGE] {
-        let (fixture, content) = (Fixture::new().declaring(size), bytes(size, size));
+        let fixture = Fixture::new().declaring(size);
+        let content = bytes(size, size);
         assert_eq!(fixture.put("a", &content).unwrap().size, size as u64);
         assert_eq!(fixture.shared_uploads(), 1);
         for start in [0, size / 3, size - 1] {
@@ -214,7 +215,8 @@ fn put_takes_effect_after_the_writes_that_finish_during_its_body() {
         let fixture = Fixture::new();
         let other = || fixture.put("a", &bytes(9, 1)).map(|_| Bytes::new()).map_err(io::Error::other);
         let body = zeros(SIZE).chain(stream::iter([()]).map(|()| other()));
-        let (objects, name) = (fixture.declaring(SIZE).objects, object_name("a"));
+        let objects = fixture.declaring(SIZE).objects;
+        let name = object_name("a");
         let path = ObjectPath::new(&fixture.bucket, &name);
         poll_once(objects.put(path, &condition, ObjectLabels::default(), body, || Ok(String::new()))).unwrap();
         assert_eq!(fixture.audit().unwrap().len(), SIZE);
