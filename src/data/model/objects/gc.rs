@@ -25,6 +25,9 @@ use crate::registers::RegisterStore;
 /// The number of GC records that a pass processes concurrently. Each takes several round trips, so a bucket of small
 /// objects would otherwise free its space much more slowly than clients delete it.
 pub(super) const RECORD_CONCURRENCY: usize = 8;
+/// Limits how long every pass repeats a failing check. The limit is [`GcGracePeriods::full_pass_ms`] divided by this
+/// number: five minutes by default, which outlasts the restart of a node.
+const RETRY_DIVISOR: u64 = 12;
 
 /// The work done by one object garbage collection pass over a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -39,14 +42,25 @@ pub struct GcStats {
 ///
 /// Each finished upload and each processed queue entry leaves a tombstone for `purge_after`, and a range read has to
 /// skip those tombstones. With a cursor, only one pass per [`GcGracePeriods::full_pass_ms`] does so. That full pass
-/// finds idle uploads, and entries that were written behind the cursor by a late write or a slow clock.
+/// finds idle uploads, and entries that were written behind the cursor by a late write or a slow clock. It also repeats
+/// the checks that keep failing, such as one that needs a lost chunk.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GcCursor {
     /// The point at which object garbage collection resumes in its time-ordered queue: the start time of the latest
-    /// successful pass.
+    /// pass that has advanced the cursor.
     position: WallTime,
-    /// The start time of the latest successful garbage collection pass that scanned the bucket from the beginning.
+    /// The start time of the latest such pass that scanned the bucket from the beginning.
     full_pass_at: Option<WallTime>,
+    /// The start time of the first pass with a failed check since the cursor has advanced.
+    failing_since: Option<WallTime>,
+}
+
+impl GcCursor {
+    /// Records a failed check of the pass that began at `now`. Returns whether the next pass should repeat it.
+    fn should_retry(&mut self, now: WallTime, grace: &GcGracePeriods) -> bool {
+        let since = *self.failing_since.get_or_insert(now);
+        now.as_millis().abs_diff(since.as_millis()) < grace.full_pass_ms / RETRY_DIVISOR
+    }
 }
 
 /// The collector's decision about a GC record that is due.
@@ -72,7 +86,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Deletes a bucket's unreferenced object chunks like [`Self::collect_garbage`], but resumes at `cursor`. Advances
-    /// the cursor unless there is an error.
+    /// the cursor unless there is an error. Checks that have failed for minutes are left for the next full pass.
     pub async fn collect_garbage_from(
         &self,
         bucket: &BucketName,
@@ -126,8 +140,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             next = rest;
         }
         let error = error.or(skipped.pop().map(|(_, error)| error));
-        if error.is_none() {
-            *cursor = GcCursor { position: now, full_pass_at: recent_full_pass.or(Some(now)) };
+        if error.is_none() || !cursor.should_retry(now, &self.grace) {
+            *cursor = GcCursor { position: now, full_pass_at: recent_full_pass.or(Some(now)), failing_since: None };
         }
         error.map_or(Ok(stats), Err)
     }

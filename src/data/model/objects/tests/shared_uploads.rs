@@ -197,6 +197,30 @@ fn i53_chunk_that_arrives_after_the_first_search_is_found_by_the_second() {
 }
 
 #[test]
+fn unreadable_chunk_keeps_its_gc_record_but_stops_failing_every_pass() {
+    let fixture = Fixture::new().declaring(SIZE);
+    fixture.memory.delay_next_manifest();
+    assert!(matches!(fixture.put("a", &bytes(SIZE, 1)), Err(ObjectError::OutcomeUnknown(_))));
+    let chunk = fixture.memory.live_addresses().into_iter().find(|address| address.table().as_str() == CHUNKS);
+    fixture.memory.set_unreadable(chunk);
+    let mut cursor = GcCursor::default();
+    let mut collect_after = |millis| {
+        fixture.memory.advance(millis);
+        poll_once(fixture.objects.collect_garbage_from(&fixture.bucket, &mut cursor)).ok().map(|stats| stats.chunks)
+    };
+    assert_eq!(collect_after(IDLE_WRITER_MS), Some(0));
+    assert_eq!([READERS_MS; 5].map(&mut collect_after), [None, None, None, None, Some(0)]);
+
+    for seed in 0..2 {
+        fixture.put("b", &bytes(SIZE, seed)).unwrap();
+    }
+    assert_eq!((collect_after(READERS_MS), fixture.memory.count(OBJECT_GC_TABLE)), (Some(1), 1));
+    assert_eq!(collect_after(GcGracePeriods::DEFAULT.full_pass_ms), None, "a full pass repeats the search");
+    fixture.memory.set_unreadable(None);
+    assert_eq!(fixture.audit(), None);
+}
+
+#[test]
 fn failed_put_frees_a_full_disk_within_minutes_and_releases_its_shared_upload() {
     let reset = || stream::iter([Err(io::Error::other("reset"))]);
     for (declared, message) in [(4 * CHUNK_BYTES, "reset"), (CHUNK_BYTES, "longer than its declared size")] {
