@@ -3,9 +3,11 @@
 //! Every step is idempotent, so any number of collectors may run concurrently.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
@@ -25,6 +27,8 @@ use crate::registers::RegisterStore;
 /// The number of GC records that a pass processes concurrently. Each takes several round trips, so a bucket of small
 /// objects would otherwise free its space much more slowly than clients delete it.
 pub(super) const RECORD_CONCURRENCY: usize = 8;
+/// The number of parts of one upload that are deleted concurrently. Each has several deletes of chunks in flight.
+const PART_CONCURRENCY: usize = 8;
 /// Limits how long every pass repeats a failing check. The limit is [`GcGracePeriods::full_pass_ms`] divided by this
 /// number: five minutes by default, which outlasts the restart of a node.
 const RETRY_DIVISOR: u64 = 12;
@@ -102,10 +106,16 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         let mut stats = GcStats::default();
         let mut error = None;
-        for (address, found) in uploads {
-            match self.abandon_if_idle(bucket, address, &found).await {
-                Ok(abandoned) => stats.abandoned += u64::from(abandoned),
-                Err(failed) => error = error.or(Some(failed)),
+        for batch in uploads.chunks(RECORD_CONCURRENCY) {
+            let mut checks = Vec::new();
+            for (address, found) in batch {
+                checks.push(self.abandon_if_idle(bucket, address.clone(), found));
+            }
+            for result in join_all(checks).await {
+                match result {
+                    Ok(abandoned) => stats.abandoned += u64::from(abandoned),
+                    Err(failed) => error = error.or(Some(failed)),
+                }
             }
         }
         let mut next = Some(start);
@@ -325,13 +335,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         let Some(list) = list.versions.first() else { return Ok(0) };
         let used: BTreeSet<u128> =
             PartList::decode(&list.value, size)?.extents.iter().map(|extent| extent.id).collect();
-        let mut chunks = 0;
-        for ((_, extent), part) in self.part_attempts(upload).await? {
-            if !used.contains(&extent) {
-                chunks += self.delete_extent(extent, part.reserved).await?;
-            }
-        }
-        Ok(chunks)
+        let mut omitted = self.part_attempts(upload).await?;
+        omitted.retain(|((_, extent), _)| !used.contains(extent));
+        delete_parts(stream::iter(omitted).map(|((_, extent), part)| self.delete_extent(extent, part.reserved))).await
     }
 
     /// Reads the part lists that completions of an upload have written, whether or not they succeeded.
@@ -349,19 +355,31 @@ impl<I: RegisterStore> ObjectStore<I> {
         let is_settled = gc_record.cause == GcCause::Replaced || settled_at <= self.items.expiry_time();
         let mut chunks = self.delete_extent(upload, gc_record.chunks).await?;
         let parts = if gc_record.multipart { self.part_attempts(upload).await? } else { Vec::new() };
-        for ((number, extent), part) in parts {
-            chunks += self.delete_extent(extent, part.reserved).await?;
+        let deletes = stream::iter(parts).map(|((number, extent), part)| async move {
+            let deleted = self.delete_extent(extent, part.reserved).await?;
             if is_settled {
                 self.delete_register(part_address(upload, number, extent)).await?;
             }
-        }
+            Ok::<_, StoreError<I>>(deleted)
+        });
+        chunks += delete_parts(deletes).await?;
         if !is_settled {
             self.schedule_gc(bucket, gc_record, settled_at).await?;
         } else if gc_record.multipart {
-            for (address, _) in self.part_lists(upload).await? {
-                self.delete_register(address).await?;
-            }
+            let lists = self.part_lists(upload).await?;
+            let deletes = stream::iter(lists).map(|(address, _)| self.delete_register(address));
+            deletes.buffer_unordered(PART_CONCURRENCY).try_collect::<()>().await?;
         }
         Ok(chunks)
     }
+}
+
+/// Runs the `deletes` of parts concurrently, and returns the total of their chunks.
+async fn delete_parts<E>(deletes: impl Stream<Item: Future<Output = Result<u64, E>>>) -> Result<u64, E> {
+    let mut deletes = pin!(deletes.buffer_unordered(PART_CONCURRENCY));
+    let mut total = 0;
+    while let Some(chunks) = deletes.next().await {
+        total += chunks?;
+    }
+    Ok(total)
 }

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt as _, stream};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::stripe_position;
 use quorate_protocol::types::limits::TTL_MAX;
@@ -37,6 +38,7 @@ use serde::{Deserialize, Serialize};
 use self::config::BucketGeneration;
 use super::commit::{CommitOutcome, Committed};
 use super::error::ObjectError;
+use super::gc::RECORD_CONCURRENCY;
 use super::gc_record::gc_record_address;
 use super::invocation::{Target, TargetWrite};
 use super::listing::{decode_name, has_listed_start};
@@ -488,8 +490,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         let mut skipped = Vec::new();
         let buckets = self.read_buckets(deleted_bucket_range(), Some(&mut skipped)).await?;
         let mut result = skipped.pop().map_or(Ok(()), |(_, error)| Err(error));
-        for (bucket, token) in buckets {
-            result = result.and(self.collect_deleted_bucket(bucket, token).await);
+        let checks = stream::iter(buckets).map(|(bucket, token)| self.collect_deleted_bucket(bucket, token));
+        let mut checks = checks.buffered(RECORD_CONCURRENCY);
+        while let Some(checked) = checks.next().await {
+            result = result.and(checked);
         }
         result
     }

@@ -21,6 +21,14 @@ impl Fixture {
         self.memory.time(async { drop(work.await.unwrap()) }).div_ceil(ROUND_TRIP_MS)
     }
 
+    /// Like [`Self::round_trips`], for a fixture that has no link before and after `work`.
+    pub(super) fn linked_round_trips<T>(&self, work: impl Future<Output = TestResult<T>>) -> u64 {
+        self.memory.set_link(Self::with_link(0).memory.set_link(None));
+        let round_trips = self.round_trips(work);
+        self.memory.set_link(None);
+        round_trips
+    }
+
     pub(super) async fn upload(&self, name: &str, content: impl ByteSource) -> TestResult<ObjectInfo> {
         let name = object_name(name);
         self.objects
@@ -54,6 +62,41 @@ fn parts_and_completions_take_few_round_trips_in_sequence() {
     fixture.memory.set_link(link);
     assert_eq!(fixture.round_trips(fixture.put_part(id, 1, zeros(64 << 10), "")), 5);
     assert_eq!(fixture.round_trips(fixture.complete(id, ALWAYS)), 8);
+}
+
+#[test]
+fn gc_deletes_the_omitted_and_the_replaced_parts_concurrently() {
+    let fixture = Fixture::new();
+    let id = poll_once(fixture.create_upload());
+    for number in 1..=160 {
+        poll_once(fixture.put_part(id, number, zeros(1), "")).unwrap();
+    }
+    poll_once(fixture.complete(id, ALWAYS)).unwrap();
+    for chunks in [1, 0] {
+        fixture.memory.advance(READERS_MS);
+        let round_trips = fixture.linked_round_trips(fixture.objects.collect_garbage(&fixture.bucket));
+        assert!(round_trips < 100, "{round_trips}");
+        assert_eq!(fixture.memory.count(CHUNKS), chunks);
+        fixture.delete().unwrap();
+    }
+    assert_eq!(fixture.memory.count("quorate.object-parts.cas"), 0);
+}
+
+#[test]
+fn gc_handles_idle_uploads_and_deleted_buckets_concurrently() {
+    let fixture = Fixture::new();
+    for number in 0..80 {
+        poll_once(fixture.create_upload());
+        let bucket = BucketName::new(&format!("bucket-{number}")).unwrap();
+        poll_once(fixture.objects.create_bucket(&bucket)).unwrap();
+        poll_once(fixture.objects.delete_bucket(&bucket)).unwrap();
+    }
+    fixture.memory.advance(IDLE_MULTIPART_MS);
+    let uploads = fixture.linked_round_trips(fixture.objects.collect_garbage(&fixture.bucket));
+    let buckets = fixture.linked_round_trips(fixture.objects.collect_deleted_buckets());
+    assert!(uploads < 80 && buckets < 120, "{uploads} {buckets}");
+    assert_eq!(poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap(), []);
+    assert_eq!(poll_once(fixture.objects.gc_buckets()).0.len(), 1);
 }
 
 /// With four chunks per upload, the queue would be 13 seconds long.
