@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_protocol::types::{Address, BUCKETS_TABLE, CHUNKS_TABLE, OBJECTS_TABLE, PARTS_TABLE, VERSIONS_TABLE};
 use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest};
 
@@ -24,6 +25,8 @@ use crate::registers::RegisterStore;
 
 /// The number of errors after which a search ends. Each may have taken a whole timeout.
 const ERRORS_MAX: usize = 16;
+/// The number of records that are searched concurrently. Each can refer to 10,000 parts.
+const SEARCH_CONCURRENCY: usize = 8;
 
 /// An object, or an unfinished upload of one, that needs a lost item.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +58,12 @@ impl AffectedObject {
     }
 }
 
+/// The IDs of uploads or extents that one object refers to.
+struct References {
+    object: AffectedObject,
+    ids: Vec<u128>,
+}
+
 /// The result of [`ObjectStore::affected_objects`].
 #[derive(Debug, Default)]
 pub struct AffectedObjects {
@@ -75,8 +84,12 @@ impl AffectedObjects {
         }
     }
 
-    fn record(&mut self, id: u128, object: &AffectedObject) {
-        self.by_id.entry(id).and_modify(|known| *known = Some(object.clone()));
+    fn record(&mut self, references: Vec<References>) {
+        for References { object, ids } in references {
+            for id in ids {
+                self.by_id.entry(id).and_modify(|known| *known = Some(object.clone()));
+            }
+        }
     }
 
     /// An upload record does not end the search, because it outlives the commit of its manifest, which sorts later.
@@ -126,15 +139,26 @@ impl<I: RegisterStore> ObjectStore<I> {
             && !affected.is_finished()
         {
             let (items, rest) = self.read_around(with_sort_key(&first, from)?, lost).await?;
-            for (sort, found) in items {
-                let address = with_sort_key(&first, sort)?;
-                if affected.errors.len() < ERRORS_MAX
-                    && let Some(found) = found
-                    && let Err(error) = self.search_record(&address, &found, lost, affected).await
-                {
-                    affected
-                        .errors
-                        .push(format!("cannot read {bucket}/{}: {error}", AffectedObject::at(&address).name));
+            for batch in items.chunks(SEARCH_CONCURRENCY) {
+                if affected.errors.len() >= ERRORS_MAX {
+                    break;
+                }
+                let mut searches = Vec::new();
+                for (sort, found) in batch {
+                    let Some(found) = found else { continue };
+                    let address = with_sort_key(&first, sort.clone())?;
+                    searches.push(async move {
+                        let mut references = Vec::new();
+                        let result = self.search_record(&address, found, lost, &mut references).await;
+                        (address, references, result)
+                    });
+                }
+                for (address, references, result) in join_all(searches).await {
+                    affected.record(references);
+                    if let Err(error) = result {
+                        let name = AffectedObject::at(&address).name;
+                        affected.errors.push(format!("cannot read {bucket}/{name}: {error}"));
+                    }
                 }
             }
             next = rest;
@@ -142,23 +166,22 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(())
     }
 
-    /// Records the upload and the extents of one head, row or upload record.
+    /// Adds the upload and the extents of one head, row or upload record to `references`.
     async fn search_record(
         &self,
         address: &Address,
         found: &GetReply,
         lost: &BTreeSet<Address>,
-        affected: &mut AffectedObjects,
+        references: &mut Vec<References>,
     ) -> Result<(), StoreError<I>> {
         let object = AffectedObject::at(address);
         let Some(item) = found.versions.first() else { return Ok(()) };
         if object.upload.is_some() {
             let Some(upload) = Upload::of(found)? else { return Ok(()) };
-            affected.record(upload.id, &object);
+            references.push(References { object: object.clone(), ids: vec![upload.id] });
             let parts = self.sort_keys(parts_table_address(upload.id, Bytes::new()), lost).await?;
-            for (_, extent) in parts.iter().filter_map(|sort| parse_part_key(sort)) {
-                affected.record(extent, &object);
-            }
+            let ids = parts.iter().filter_map(|sort| parse_part_key(sort)).map(|(_, extent)| extent).collect();
+            references.push(References { object, ids });
             return Ok(());
         }
         let head = match object.version {
@@ -168,7 +191,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         for version in head.versions() {
             let Some(manifest) = &version.manifest else { continue };
             let object = AffectedObject { version: head.is_versioned.then_some(version.id), ..object.clone() };
-            self.search_manifest(manifest, &object, lost, affected).await?;
+            self.search_manifest(manifest, object, lost, references).await?;
         }
         Ok(())
     }
@@ -176,19 +199,18 @@ impl<I: RegisterStore> ObjectStore<I> {
     async fn search_manifest(
         &self,
         manifest: &Manifest,
-        object: &AffectedObject,
+        object: AffectedObject,
         lost: &BTreeSet<Address>,
-        affected: &mut AffectedObjects,
+        references: &mut Vec<References>,
     ) -> Result<(), StoreError<I>> {
         let Some(upload) = manifest.upload() else { return Ok(()) };
-        affected.record(upload, object);
+        references.push(References { object: object.clone(), ids: vec![upload] });
         if let ManifestContent::Multipart { list_hash, .. } = manifest.content
             && !lost.contains(&part_list_address(upload, list_hash))
             && let Some(list) = self.read(part_list_address(upload, list_hash)).await?.versions.first()
         {
-            for extent in PartList::decode(&list.value, manifest.size)?.extents {
-                affected.record(extent.id, object);
-            }
+            let ids = PartList::decode(&list.value, manifest.size)?.extents.iter().map(|extent| extent.id).collect();
+            references.push(References { object, ids });
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The bytes that count toward the storage quota of a bucket.
 
+use futures_util::future::try_join_all;
 use quorate_protocol::access::Overhead;
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
@@ -18,6 +19,8 @@ use crate::registers::RegisterStore;
 pub const MANIFEST_BYTES_MIN: usize = Overhead::RECORD_BYTES + 128;
 /// The approximate size of the record of a part, with its address and checksums.
 const PART_RECORD_BYTES: usize = Overhead::RECORD_BYTES + 200;
+/// The number of uploads whose parts a step reads concurrently. Each can have 10,000.
+const STEP_UPLOADS_MAX: usize = 8;
 
 /// Returns the bytes that a version or an upload counts at least. Otherwise a bucket could hold any number of empty
 /// objects.
@@ -33,6 +36,26 @@ pub fn manifest_bytes(name: &str, labels: &ObjectLabels) -> u64 {
 #[must_use]
 pub fn added_bytes(address: &Address, value: &[u8]) -> u64 {
     if is_upload_key(address.sort()) { 0 } else { head::added_bytes(value) }
+}
+
+/// The space that the parts of one multipart upload take.
+struct PartUsage {
+    /// The size of the completed attempts. A part that was sent twice counts twice.
+    bytes: u64,
+    /// The size of the records.
+    overhead: u64,
+}
+
+impl PartUsage {
+    async fn read<I: RegisterStore>(objects: &ObjectStore<I>, upload: u128) -> Result<Self, StoreError<I>> {
+        let attempts = objects.part_attempts(upload).await?;
+        // Each completion that has failed its condition has left a list of parts.
+        let lists = objects.part_lists(upload).await?;
+        let lists = lists.iter().flat_map(|(_, list)| &list.versions).map(|list| PART_RECORD_BYTES + list.value.len());
+        let overhead = (attempts.len() * PART_RECORD_BYTES + lists.sum::<usize>()) as u64;
+        let parts = attempts.into_iter().filter_map(|(_, part)| part.completed);
+        Ok(Self { bytes: parts.fold(0_u64, |sum, part| sum.saturating_add(part.size)), overhead })
+    }
 }
 
 /// An unfinished measurement of a bucket.
@@ -110,7 +133,7 @@ impl UsagePass {
         Ok(page.next)
     }
 
-    /// Counts a page of objects or the parts of one upload, and returns whether that was the last step.
+    /// Counts a page of objects or the parts of some uploads, and returns whether that was the last step.
     pub(super) async fn advance<I: RegisterStore>(
         &mut self,
         objects: &ObjectStore<I>,
@@ -119,18 +142,15 @@ impl UsagePass {
         if let Some((after, after_version)) = self.after.clone() {
             let options = ListOptions { after, limit: RANGE_ITEMS_MAX.into(), ..ListOptions::default() };
             self.after = self.count_page(objects, bucket, &options, after_version).await?;
-        } else if let Some(upload) = self.uploads.last().cloned() {
-            let attempts = objects.part_attempts(upload.id).await?;
-            // Each completion that has failed its condition has left a list of parts.
-            let lists = objects.part_lists(upload.id).await?;
-            let lists =
-                lists.iter().flat_map(|(_, list)| &list.versions).map(|list| PART_RECORD_BYTES + list.value.len());
-            self.overhead += (attempts.len() * PART_RECORD_BYTES + lists.sum::<usize>()) as u64;
-            // A part that was sent twice counts twice.
-            let parts = attempts.into_iter().filter_map(|(_, part)| part.completed);
-            let size = parts.fold(0_u64, |sum, part| sum.saturating_add(part.size));
-            self.add(&upload.name, &upload.multipart.unwrap_or_default(), size);
-            self.uploads.pop();
+        } else {
+            let first = self.uploads.len().saturating_sub(STEP_UPLOADS_MAX);
+            let reads: Vec<_> =
+                self.uploads[first..].iter().map(|upload| PartUsage::read(objects, upload.id)).collect();
+            let usages = try_join_all(reads).await?;
+            for (upload, parts) in self.uploads.split_off(first).into_iter().zip(usages) {
+                self.overhead += parts.overhead;
+                self.add(&upload.name, &upload.multipart.unwrap_or_default(), parts.bytes);
+            }
         }
         Ok(self.after.is_none() && self.uploads.is_empty())
     }

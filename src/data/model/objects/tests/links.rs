@@ -99,6 +99,30 @@ fn gc_handles_idle_uploads_and_deleted_buckets_concurrently() {
     assert_eq!(poll_once(fixture.objects.gc_buckets()).0.len(), 1);
 }
 
+#[test]
+fn measurement_and_search_for_lost_chunks_read_the_parts_of_uploads_concurrently() {
+    let fixture = Fixture::new();
+    for _ in 0..160 {
+        let id = poll_once(fixture.create_upload());
+        poll_once(fixture.put_part(id, 1, zeros(1_000), "")).unwrap();
+    }
+    fixture.memory.set_disputed(false);
+    let mut pass = usage::UsagePass::new(fixture.memory.instant(), true);
+    let measurement = fixture.linked_round_trips(async {
+        while !pass.advance(&fixture.objects, &fixture.bucket).await? {}
+        Ok(())
+    });
+    assert_eq!(pass.quota_bytes, 160 * 1_000);
+    let chunks = fixture.memory.live_addresses().into_iter().filter(|address| address.table().as_str() == CHUNKS);
+    let lost: BTreeSet<_> = chunks.collect();
+    let search = fixture.linked_round_trips(async {
+        let affected = fixture.objects.affected_objects(&lost).await;
+        assert_eq!(lost.iter().filter_map(|chunk| affected.get(chunk)).count(), 160);
+        Ok(())
+    });
+    assert!(measurement < 80 && search < 40, "{measurement} {search}");
+}
+
 /// With four chunks per upload, the queue would be 13 seconds long.
 #[test]
 fn uploads_share_a_link_of_20_megabits_and_small_or_idle_ones_do_not_interfere() {
