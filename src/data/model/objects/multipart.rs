@@ -37,7 +37,7 @@ use super::upload::{
 };
 use super::versions::VersionId;
 use super::versions::head::Head;
-use super::write::UploadLease;
+use super::write::{ChunkWrites, UploadLease};
 use crate::registers::RegisterStore;
 
 /// The minimum size in bytes of every part except the last, as in Amazon S3.
@@ -67,6 +67,16 @@ pub struct PartListing {
     /// Whether more parts follow.
     pub is_truncated: bool,
 }
+
+/// An attempt to upload a part, whose record is stored.
+pub(super) struct PartAttempt {
+    upload: u128,
+    number: u16,
+    lease: UploadLease,
+}
+
+/// The size of a part whose source has ended, and the writes of its chunks that are still in flight.
+type SentPart<'a, I> = (u64, ChunkWrites<'a, StoreError<I>>);
 
 impl<I: RegisterStore> ObjectStore<I> {
     /// Starts a multipart upload with the given [`Upload::checksum`], and returns its ID.
@@ -139,19 +149,52 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
+        let mut attempt = self.start_part(upload.id, number, PART_RESERVED_CHUNKS).await?;
+        let sent = Box::pin(self.write_extent(first, chunks, &mut attempt.lease, &unfinished_part)).await;
+        self.finish_part(path, attempt, sent, etag).await
+    }
+
+    /// Stores the record of a new attempt, with room for `reserved` chunks.
+    pub(super) async fn start_part(
+        &self,
+        upload: u128,
+        number: u16,
+        reserved: u32,
+    ) -> Result<PartAttempt, StoreError<I>> {
         let extent = self.items.random_id();
-        let now = self.items.now().as_millis();
-        let record =
-            |reserved, touched| PartRecord { reserved, touched, completed: None, checksums: BTreeMap::new() }.encode();
-        let address = part_address(upload.id, number, extent);
-        self.create_register(address.clone(), record(PART_RESERVED_CHUNKS, now)).await?;
-        let mut lease = UploadLease { address, extent, reserved: PART_RESERVED_CHUNKS, touched: now, trailer: None };
-        let upload_record = upload_address(path, upload.id);
+        let touched = self.items.now().as_millis();
+        let address = part_address(upload, number, extent);
+        self.create_register(address.clone(), unfinished_part(reserved, touched)).await?;
+        Ok(PartAttempt { upload, number, lease: UploadLease { address, extent, reserved, touched, trailer: None } })
+    }
+
+    /// Sends the bytes of an attempt that was started before any of them were read.
+    pub(super) async fn send_part_bytes<'a>(
+        &'a self,
+        attempt: &mut PartAttempt,
+        source: impl ByteSource,
+    ) -> Result<SentPart<'a, I>, StoreError<I>> {
+        let mut chunks = Chunker::new(source);
+        let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
+        self.write_extent(first, chunks, &mut attempt.lease, &unfinished_part).await
+    }
+
+    /// Completes an attempt once its chunks are stored, or else deletes them. `sent` is the result of sending them.
+    pub(super) async fn finish_part<S: Into<ObjectDigest>>(
+        &self,
+        path: ObjectPath<'_>,
+        attempt: PartAttempt,
+        sent: Result<SentPart<'_, I>, StoreError<I>>,
+        etag: impl FnOnce() -> io::Result<S> + Send,
+    ) -> Result<ListedPart, StoreError<I>> {
+        let PartAttempt { upload, number, lease } = attempt;
+        let extent = lease.extent;
+        let upload_record = upload_address(path, upload);
         let stored = async {
-            let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
+            let (size, mut writes) = sent?;
             // If the upload still exists now, the GC record that ends it finds this attempt with all of its chunks.
             let (written, refreshed, previous) =
-                join3(writes.finish(), self.refresh(&upload_record), self.last_modified(upload.id, number)).await;
+                join3(writes.finish(), self.refresh(&upload_record), self.last_modified(upload, number)).await;
             written.and(refreshed)?;
             Ok((size, previous?, etag().map_err(ObjectError::Source)?.into()))
         };
@@ -410,6 +453,11 @@ impl<I: RegisterStore> ObjectStore<I> {
 pub(super) fn upload_range(bucket: &BucketName) -> Result<RangeRequest, FormatError> {
     let first = with_sort_key(&first_manifest_address(bucket), Bytes::new())?;
     Ok(RangeRequest { until: FIRST_NAME.into(), ..RangeRequest::from(first) })
+}
+
+/// Encodes the record of an attempt that is still receiving bytes.
+fn unfinished_part(reserved: u32, touched: u64) -> Bytes {
+    PartRecord { reserved, touched, completed: None, checksums: BTreeMap::new() }.encode()
 }
 
 fn completed_part(((number, extent), part): ((u16, u128), PartRecord)) -> Option<ListedPart> {

@@ -17,6 +17,8 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, stream};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Hlc, OBJECT_GC_TABLE};
@@ -26,17 +28,20 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::chunking::ByteSource;
 use super::commit::{Commit, ObjectCondition, Original};
 use super::error::ObjectError;
+use super::extent::Extent;
 use super::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX};
 use super::multipart::{PART_BYTES_MIN, PartSelection};
 use super::names::ObjectPath;
 use super::store::{ObjectStore, StoreError, if_unchanged, write_error};
 use super::tags::{TAG_BYTES_MAX, validate_tags};
-use super::upload::upload_address;
+use super::upload::{ListedPart, upload_address};
 use super::versions::VersionId;
 use crate::registers::{self, RecentDeletes, RegisterStore};
 
 /// The ETag of the parts of a restore. No part that another client adds to the upload has this ETag.
 const PART_ETAG: &str = "restore";
+/// The number of parts whose records are written together, and which may be finishing at the same time.
+const BATCH_PARTS_MAX: usize = 64;
 /// The time that object GC gets to write the record of a tombstone. It takes one request.
 const TOMBSTONE_RECORD_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of GC tombstone records that are read for one item. Each aborted upload adds two.
@@ -212,13 +217,54 @@ impl<I: RegisterStore> ObjectStore<I> {
         mut source: SizedSource<impl ByteSource>,
         original: Original,
     ) -> Result<(), StoreError<I>> {
-        let mut selected = Vec::new();
-        for (number, size) in (1..).zip(&snapshot.part_sizes) {
-            let part = self.put_part(path, upload, number, source.take(*size), || Ok(PART_ETAG.to_owned())).await?;
-            selected.push(PartSelection { number, etag: Some(part.etag) });
+        let parts: Vec<(u16, u64)> = (1..).zip(snapshot.part_sizes.iter().copied()).collect();
+        for batch in parts.chunks(BATCH_PARTS_MAX) {
+            self.restore_batch(path, upload, batch, &mut source).await?;
         }
+        let selected: Vec<_> =
+            parts.iter().map(|&(number, _)| PartSelection { number, etag: Some(PART_ETAG.to_owned()) }).collect();
         let digest = ObjectDigest { part_checksums: snapshot.part_checksums.clone(), ..snapshot.etag.clone().into() };
         self.complete_as(path, upload, condition, &selected, |_| Ok(digest), Some(original)).await.map(drop)
+    }
+
+    /// Stores the next parts of `source`, given their numbers and sizes. Each finishes while the later ones are sent.
+    async fn restore_batch(
+        &self,
+        path: ObjectPath<'_>,
+        upload: u128,
+        parts: &[(u16, u64)],
+        source: &mut SizedSource<impl ByteSource>,
+    ) -> Result<(), StoreError<I>> {
+        self.find_upload(path, upload).await?;
+        let mut starts = Vec::new();
+        for &(number, size) in parts {
+            starts.push(self.start_part(upload, number, Extent { id: 0, size }.chunks()));
+        }
+        let attempts = try_join_all(starts).await?;
+        let mut finishing = FuturesUnordered::<BoxFuture<'_, Result<ListedPart, StoreError<I>>>>::new();
+        let mut result = Ok(());
+        for (mut attempt, &(_, size)) in attempts.into_iter().zip(parts) {
+            let sent = {
+                let mut send = Box::pin(self.send_part_bytes(&mut attempt, source.take(size)));
+                loop {
+                    tokio::select! {
+                        biased;
+                        Some(finished) = finishing.next() => result = result.and(finished.map(drop)),
+                        sent = &mut send => break sent,
+                    }
+                }
+            };
+            let has_failed = sent.is_err() || result.is_err();
+            finishing.push(Box::pin(self.finish_part(path, attempt, sent, || Ok(PART_ETAG.to_owned()))));
+            if has_failed {
+                break;
+            }
+        }
+        // No attempt is dropped after a failure, because it may have to delete its own chunks.
+        while let Some(finished) = finishing.next().await {
+            result = result.and(finished.map(drop));
+        }
+        result
     }
 }
 

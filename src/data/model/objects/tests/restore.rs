@@ -66,6 +66,30 @@ fn restored_object_equals_its_snapshot_and_survives_gc() {
 }
 
 #[test]
+fn restore_sends_each_part_while_the_earlier_ones_finish() {
+    let fixture = Fixture::new();
+    let part_bytes = usize::try_from(PART_BYTES_MIN).unwrap();
+    let parts: Vec<Bytes> = (0..10_u8).map(|seed| vec![seed; part_bytes].into()).collect();
+    let snapshot = snapshot(10 * part_bytes, &[PART_BYTES_MIN; 10]);
+    let content = stream::iter(parts.clone()).map(Ok::<_, io::Error>);
+    let round_trips = fixture.linked_round_trips(fixture.restore(&snapshot, content));
+    assert!(round_trips < 55, "{round_trips}");
+    assert_eq!(fixture.open().snapshot(), snapshot);
+    assert!(fixture.get("a").unwrap().chunks(part_bytes).eq(parts.iter().map(|part| &part[..])));
+}
+
+#[test]
+fn restore_that_fails_in_a_later_part_reports_the_cause_and_leaves_nothing() {
+    let fixture = Fixture::new();
+    let part_bytes = usize::try_from(PART_BYTES_MIN).unwrap();
+    let snapshot = snapshot(2 * part_bytes + 9, &[PART_BYTES_MIN, PART_BYTES_MIN, 9]);
+    let content = stream::iter([Ok(Bytes::from(vec![1; part_bytes + CHUNK_BYTES])), Err(io::Error::other("corrupt"))]);
+    let error = poll_once(fixture.restore(&snapshot, content)).unwrap_err();
+    assert!(error.to_string().contains("corrupt"), "{error}");
+    assert_eq!((fixture.collect_all(), fixture.memory.count("quorate.object-parts.cas")), (0, 0));
+}
+
+#[test]
 fn largest_labels_with_checksums_are_restored() {
     let fill = |bytes: usize| (0..32).map(|n| (format!("{n:02}"), "x".repeat(bytes / 32 - 2))).collect();
     let labels =
