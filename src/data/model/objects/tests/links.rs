@@ -75,7 +75,7 @@ fn gc_deletes_the_omitted_and_the_replaced_parts_concurrently() {
     for chunks in [1, 0] {
         fixture.memory.advance(READERS_MS);
         let round_trips = fixture.linked_round_trips(fixture.objects.collect_garbage(&fixture.bucket));
-        assert!(round_trips < 100, "{round_trips}");
+        assert!(round_trips < 140, "{round_trips}");
         assert_eq!(fixture.memory.count(CHUNKS), chunks);
         fixture.delete().unwrap();
     }

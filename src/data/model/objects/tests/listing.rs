@@ -3,6 +3,7 @@
 use quorate_protocol::register::{Change, Condition};
 
 use super::*;
+use crate::objects::versions::rows::row_address;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -131,6 +132,38 @@ fn searches_of_uneven_directories_find_exactly_those_with_objects() {
         fixture.memory.set_disputed(is_disputed);
         assert_eq!(pages(&fixture, ListOptions { limit, ..directories() }).concat(), listed);
     }
+}
+
+#[test]
+fn version_listing_skips_the_rows_of_directories_and_deleted_directories_in_few_round_trips() {
+    let fixture = Fixture::versioned();
+    let mut versions = Vec::new();
+    let mut prefixes = Vec::new();
+    for number in 0..40 {
+        let name = format!("{number:02}");
+        let ids = [(); 3].map(|()| fixture.put(&name, &bytes(1, 1)).unwrap().version.unwrap());
+        versions.extend(ids.into_iter().rev());
+        store(&fixture, &format!("{name}~/file"), State::Deleted);
+        let file = object_name(&format!("{name}/file"));
+        store(&fixture, file.as_str(), State::Marker);
+        // They are more than a page of rows, and the listing must decode none of them.
+        for id in 1..=260_u64 {
+            let address = row_address(ObjectPath::new(&fixture.bucket, &file), format!("{id:016x}").parse().unwrap());
+            poll_once(fixture.objects.create_register(address, "garbage".into())).unwrap();
+        }
+        prefixes.push(format!("{name}/"));
+    }
+    fixture.memory.set_disputed(false);
+    fixture.memory.take_range_rows();
+    let round_trips = fixture.linked_round_trips(async {
+        let page = fixture.objects.list_versions(&fixture.bucket, &directories(), None).await?;
+        assert_eq!(page.versions.iter().map(|version| version.id).collect::<Vec<_>>(), versions);
+        assert_eq!(page.common_prefixes, prefixes);
+        assert!(page.undecodable.is_empty() && page.next.is_none());
+        Ok(())
+    });
+    let rows = fixture.memory.take_range_rows();
+    assert!(round_trips <= 12 && rows < 1_000, "{round_trips} round trips, {rows} rows");
 }
 
 #[test]

@@ -9,6 +9,7 @@
 //! The rows of one object are adjacent, and the newest comes first.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::Bytes;
@@ -47,6 +48,10 @@ const SHORTENED: u8 = 0xFF;
 const PAGE_ROWS_MIN: u16 = 4;
 /// The number up to which that grows with each page. It bounds the memory of a reader.
 const PAGE_ROWS_MAX: u16 = 256;
+/// The number of unneeded rows at the end of a page from which a reader reads the next objects separately.
+const SKIPPED_ROWS_MIN: usize = 8;
+/// The maximum number of those concurrent reads. They share the rows of one page.
+const CONCURRENT_READS_MAX: usize = 16;
 
 /// Returns the part of the sort key that all rows of an object share.
 fn stem(name: &ObjectName) -> Vec<u8> {
@@ -290,20 +295,30 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 }
 
+/// The rows of a range of sort keys.
+#[derive(Debug, Default)]
+struct RowPage {
+    sorts: Range<Bytes>,
+    /// All rows in `sorts`. One that cannot be read has no value.
+    rows: VecDeque<(Bytes, Option<Version>)>,
+}
+
 /// A buffered reader of the rows of a bucket. It must not be older than the heads for which it is used (V5).
+///
+/// A page continues through the rows of the next objects. If it ends among rows that belong to none of them, such as
+/// those of a large common prefix, the reader instead reads the starts of several objects concurrently.
 #[derive(Debug)]
 pub(super) struct RowReader<'a, I> {
     store: &'a ObjectStore<I>,
     first: Address,
-    /// The sort key up to which a page continues with the rows of the next names.
-    read_ahead_until: Bytes,
+    /// The sort keys of the rows of each object that shares the reader, in order.
+    objects: Vec<Range<Bytes>>,
     /// Whether a row that cannot be read fails only itself, instead of its page.
     isolates_unreadable: bool,
     page_rows: u16,
-    /// All rows from `start` up to `end`. One that cannot be read has no value.
-    buffer: VecDeque<(Bytes, Option<Version>)>,
-    start: Bytes,
-    end: Bytes,
+    page: RowPage,
+    /// The unused pages of the latest concurrent reads.
+    prefetched: Vec<RowPage>,
 }
 
 impl<'a, I: RegisterStore> RowReader<'a, I> {
@@ -311,12 +326,11 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
         Self {
             store,
             first: first_row_address(bucket),
-            read_ahead_until: Bytes::new(),
+            objects: Vec::new(),
             isolates_unreadable: false,
             page_rows: PAGE_ROWS_MIN,
-            buffer: VecDeque::new(),
-            start: Bytes::new(),
-            end: Bytes::new(),
+            page: RowPage::default(),
+            prefetched: Vec::new(),
         }
     }
 
@@ -326,8 +340,10 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
         bucket: &BucketName,
         names: impl Iterator<Item = &'n ObjectName>,
     ) -> Self {
-        let read_ahead_until = names.map(|name| end_of_rows(&stem(name))).max().unwrap_or_default();
-        Self { read_ahead_until, ..Self::of_one_object(store, bucket) }
+        let mut objects: Vec<_> =
+            names.map(stem).map(|stem| row_key(&stem, VersionId(u64::MAX))..end_of_rows(&stem)).collect();
+        objects.sort_by(|one, other| one.start.cmp(&other.start));
+        Self { objects, ..Self::of_one_object(store, bucket) }
     }
 
     /// Makes the first page large enough to pass `rows` rows.
@@ -343,34 +359,63 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
         until: &Bytes,
     ) -> Result<Option<(Bytes, Option<Version>)>, StoreError<I>> {
         while from < until {
-            if from < self.start || from >= self.end {
-                let until = until.max(&self.read_ahead_until).clone();
-                let range = RangeRequest::from(with_sort_key(&self.first, from.clone())?);
-                self.fill_buffer(RangeRequest { until, limit: self.page_rows, ..range }).await?;
+            if !self.page.sorts.contains(&from) {
+                self.page = self.next_page(from.clone()..until.clone()).await?;
             }
-            while self.buffer.front().is_some_and(|(sort, _)| *sort < from) {
-                self.buffer.pop_front();
+            while self.page.rows.front().is_some_and(|(sort, _)| *sort < from) {
+                self.page.rows.pop_front();
             }
-            self.start = from;
-            if let Some((sort, row)) = self.buffer.front() {
+            self.page.sorts.start = from;
+            if let Some((sort, row)) = self.page.rows.front() {
                 return Ok((sort < until).then(|| (sort.clone(), row.clone())));
             }
-            from = self.end.clone();
+            from = self.page.sorts.end.clone();
         }
         Ok(None)
     }
 
-    async fn fill_buffer(&mut self, range: RangeRequest) -> Result<(), StoreError<I>> {
-        let until = range.until.clone();
+    /// Returns a page that has the start of `wanted`, which is the rest of one object.
+    async fn next_page(&mut self, wanted: Range<Bytes>) -> Result<RowPage, StoreError<I>> {
+        if let Some(index) = self.prefetched.iter().position(|page| page.sorts.contains(&wanted.start)) {
+            return Ok(self.prefetched.swap_remove(index));
+        }
+        let ranges = self.next_ranges(wanted);
+        let shares = u16::try_from(ranges.len()).expect("a reader has few concurrent reads");
+        let limit = (self.page_rows / shares).max(PAGE_ROWS_MIN);
+        let reads: Vec<_> = ranges.into_iter().map(|sorts| self.read(sorts, limit)).collect();
+        let mut pages = try_join_all(reads).await?;
+        self.page_rows = (4 * self.page_rows).min(PAGE_ROWS_MAX);
+        let page = pages.remove(0);
+        if !pages.is_empty() {
+            self.prefetched = pages;
+        }
+        Ok(page)
+    }
+
+    /// Returns the ranges to read for `wanted`. Each covers one object, and the last continues through the others.
+    fn next_ranges(&self, wanted: Range<Bytes>) -> Vec<Range<Bytes>> {
+        let later = &self.objects[self.objects.partition_point(|object| object.start < wanted.end)..];
+        let mut ranges = vec![wanted];
+        if self.page.rows.len() >= SKIPPED_ROWS_MIN {
+            ranges.extend(later.iter().take(CONCURRENT_READS_MAX - 1).cloned());
+        }
+        if let Some((range, object)) = ranges.last_mut().zip(later.last()) {
+            range.end = object.end.clone();
+        }
+        ranges
+    }
+
+    async fn read(&self, sorts: Range<Bytes>, limit: u16) -> Result<RowPage, StoreError<I>> {
+        let first = with_sort_key(&self.first, sorts.start.clone())?;
+        let range = RangeRequest { until: sorts.end.clone(), limit, ..RangeRequest::from(first) };
         let mut skipped = Vec::new();
         let (rows, rest) =
             self.store.read_page_skipping(range, self.isolates_unreadable.then_some(&mut skipped)).await?;
         let rows = rows.into_iter().filter_map(|(sort, mut found)| Some((sort, Some(found.versions.pop()?))));
-        self.buffer = rows.chain(skipped.into_iter().map(|(address, _)| (address.sort().clone(), None))).collect();
-        self.buffer.make_contiguous().sort_by(|one, other| one.0.cmp(&other.0));
-        self.end = rest.unwrap_or(until);
-        self.page_rows = (4 * self.page_rows).min(PAGE_ROWS_MAX);
-        Ok(())
+        let mut rows: Vec<_> =
+            rows.chain(skipped.into_iter().map(|(address, _)| (address.sort().clone(), None))).collect();
+        rows.sort_by(|one, other| one.0.cmp(&other.0));
+        Ok(RowPage { sorts: sorts.start..rest.unwrap_or(sorts.end), rows: rows.into() })
     }
 
     /// Returns the newest row of an object whose ID is less than `below`, if that is given.
