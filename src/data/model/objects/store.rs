@@ -23,6 +23,9 @@ use crate::registers::{self, RegisterStore, WriteError};
 /// The maximum number of attempts of a compare-and-set loop. Most writers are finished after losing one race, so this
 /// many losses mean overload.
 pub(super) const CAS_ATTEMPTS_MAX: usize = 64;
+/// The limit up to which the pages of a search for the first item grow. A deleted item counts toward that limit if it
+/// needs a get, and this many gets run concurrently.
+pub(super) const SEARCH_PAGE_ITEMS_MAX: u16 = 16;
 
 /// An S3-style store of buckets and objects, built on a [`RegisterStore`]. Clones access the same data.
 #[derive(Debug, Clone)]
@@ -198,8 +201,10 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Returns the sort key of the first item that the key of `first` has at or after that address.
     pub(super) async fn first_sort_key(&self, mut first: Address) -> Result<Option<Bytes>, StoreError<I>> {
+        let mut limit = 1_u16;
         loop {
-            let range = RangeRequest { limit: 1, without_values: true, ..RangeRequest::from(first.clone()) };
+            let range = RangeRequest { limit, without_values: true, ..RangeRequest::from(first.clone()) };
+            limit = (4 * limit).min(SEARCH_PAGE_ITEMS_MAX);
             match self.read_page(range).await? {
                 (items, Some(next)) if items.is_empty() => first = with_sort_key(&first, next)?,
                 (items, _) => return Ok(items.into_iter().next().map(|(sort, _)| sort)),

@@ -46,7 +46,8 @@ use super::names::{BUCKET_BYTES, BucketName, ObjectPath};
 use super::read::manifest_address;
 use super::record::{self, FormatError};
 use super::store::{
-    CAS_ATTEMPTS_MAX, ObjectStore, SkippedItems, StoreError, if_unchanged, revision_of, store_error, with_sort_key,
+    CAS_ATTEMPTS_MAX, ObjectStore, SEARCH_PAGE_ITEMS_MAX, SkippedItems, StoreError, if_unchanged, revision_of,
+    store_error, with_sort_key,
 };
 use super::upload::{Upload, first_manifest_address, is_shared_upload_key};
 use super::versions::head::Head;
@@ -64,8 +65,9 @@ const CONFIGS_KEY: &str = "all";
 /// The key of the deleted buckets in the GC table. It is not a valid bucket name.
 const DELETED_KEY: &str = "_deleted";
 const BUCKET_RECORD: &str = "bucket record";
-/// The number of uploads that the delete of a bucket aborts concurrently. Each takes two small writes.
-const ABORT_CONCURRENCY: usize = 64;
+/// The number of uploads or malformed heads that the delete of a bucket removes concurrently. Each takes at most two
+/// small writes.
+const CLEANUP_CONCURRENCY: usize = 64;
 /// The time for which a put under a shared upload may rely on a read of an unmarked record. It covers three round
 /// trips of 100 ms with their fsyncs.
 pub(super) const UNMARKED_PERIOD: Duration = Duration::from_millis(400);
@@ -253,7 +255,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             if !uploads.is_empty() && !target.is_undecided().await? {
                 uploads.clear();
             }
-            for batch in uploads.chunks(ABORT_CONCURRENCY) {
+            for batch in uploads.chunks(CLEANUP_CONCURRENCY) {
                 let mut aborts = Vec::new();
                 for (address, found) in batch {
                     if let Some(upload) = self.skip_undecodable(address, Upload::of(found)).flatten() {
@@ -292,14 +294,20 @@ impl<I: RegisterStore> ObjectStore<I> {
         let first = first_manifest_address(bucket);
         let mut malformed = Vec::new();
         let mut next = Some(first.sort().clone());
+        let mut limit = 1_u16;
         while let Some(from) = next {
-            let range = RangeRequest { limit: 1, ..RangeRequest::from(with_sort_key(&first, from)?) };
+            let range = RangeRequest { limit, ..RangeRequest::from(with_sort_key(&first, from)?) };
+            limit = (4 * limit).min(SEARCH_PAGE_ITEMS_MAX);
             let (items, rest) = self.read_page(range).await?;
+            let mut removals = Vec::new();
             for (sort, found) in items {
                 let Some(version) = found.versions.first() else { continue };
                 match decode_name(&sort).and_then(|name| Ok((name, Head::decode(version)?))) {
                     Ok((name, head)) if head.current.is_none() => {
-                        self.finish_removal(ObjectPath::new(bucket, &name), &head, revision_of(&found)?).await?;
+                        let revision = revision_of(&found)?;
+                        removals.push(async move {
+                            self.finish_removal(ObjectPath::new(bucket, &name), &head, revision).await
+                        });
                     }
                     Ok(_) => return Err(ObjectError::BucketNotEmpty(bucket.clone())),
                     Err(FormatError::UnsupportedFormat { .. }) => {
@@ -309,6 +317,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                     Err(FormatError::Malformed { .. }) => malformed.push((sort, if_unchanged(&found)?)),
                 }
             }
+            try_join_all(removals).await?;
             next = rest;
         }
         // The next bucket of this name would show them as versions of its own objects.
@@ -316,9 +325,13 @@ impl<I: RegisterStore> ObjectStore<I> {
             let name = parse_row_key(&sort).map_or_else(|| sort.escape_ascii().to_string(), |(name, _)| name);
             return Err(ObjectError::BucketHasUnlistedVersions(name));
         }
-        for (sort, unchanged) in malformed {
-            let deleted = self.write_if(with_sort_key(&first, sort)?, unchanged, Change::Delete).await?;
-            if deleted.is_err_and(|current| !current.versions.is_empty()) {
+        for batch in malformed.chunks(CLEANUP_CONCURRENCY) {
+            let mut deletes = Vec::new();
+            for (sort, unchanged) in batch {
+                deletes.push(self.write_if(with_sort_key(&first, sort.clone())?, *unchanged, Change::Delete));
+            }
+            let deleted = try_join_all(deletes).await?;
+            if deleted.into_iter().filter_map(Result::err).any(|current| !current.versions.is_empty()) {
                 return Err(ObjectError::BucketNotEmpty(bucket.clone()));
             }
         }

@@ -90,6 +90,8 @@ struct MemoryState {
     undecodable: Vec<Address>,
     /// The item whose gets fail, and which ranges leave to a get.
     unreadable: Option<Address>,
+    /// Whether a replica has missed all deletes, so that ranges leave each deleted item to a get.
+    has_missed_deletes: bool,
     /// The key or stripe whose ranges fail.
     unavailable: Option<KeyHash>,
     /// The gets that have read their items and wait to reply, if replies are held. Dropping one fails it.
@@ -204,6 +206,10 @@ impl MemoryStore {
 
     pub(super) fn set_unreadable(&self, address: Option<Address>) {
         self.state().unreadable = address;
+    }
+
+    pub(super) fn miss_deletes(&self) {
+        self.state().has_missed_deletes = true;
     }
 
     pub(super) fn set_unavailable(&self, hash: KeyHash) {
@@ -470,8 +476,10 @@ impl ItemStore for MemoryStore {
                 state.range_bytes += version.value.len();
             }
             // Simulate disagreeing replicas in about a third of the range reads.
-            let replicas_agree = !state.next_id.is_multiple_of(3) && state.unreadable.as_ref() != Some(address);
-            if !reply.versions.is_empty() || !replicas_agree && request.grouping.is_some() {
+            let is_missed = state.has_missed_deletes && item.is_deleted();
+            let replicas_agree =
+                !state.next_id.is_multiple_of(3) && state.unreadable.as_ref() != Some(address) && !is_missed;
+            if !reply.versions.is_empty() || is_missed || !replicas_agree && request.grouping.is_some() {
                 returned_group = request.grouping.as_ref().and_then(|grouping| grouping.prefix_of(address.sort()));
                 items.push((last_key.clone(), replicas_agree.then_some(reply)));
                 state.range_rows += 1;

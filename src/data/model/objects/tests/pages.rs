@@ -1,6 +1,10 @@
 //! The cost of a page of parts, uploads or buckets, which must not depend on the size of the collection.
 
+use quorate_protocol::register::Condition;
+
+use super::undecodable::{MALFORMED, overwrite};
 use super::*;
+use crate::objects::versions::rows::row_address;
 
 impl ObjectStore<MemoryStore> {
     /// Returns all parts of an upload.
@@ -81,5 +85,26 @@ fn delete_of_a_bucket_aborts_its_uploads_concurrently() {
     fixture.memory.set_link(link);
     let round_trips = fixture.round_trips(fixture.objects.delete_bucket(&fixture.bucket));
     assert!(round_trips < 40, "{round_trips}");
+    assert_eq!(fixture.memory.count(quorate_protocol::types::OBJECTS_TABLE), 0);
+}
+
+#[test]
+fn delete_of_a_bucket_passes_leftover_heads_and_disputed_tombstones_concurrently() {
+    let fixture = Fixture::new();
+    let empty = Head { is_versioned: true, ..Head::default() };
+    for number in 0..200 {
+        let name = object_name(&number.to_string());
+        let path = ObjectPath::new(&fixture.bucket, &name);
+        overwrite(&fixture, manifest_address(path), MALFORMED);
+        if number % 2 == 0 {
+            let write = fixture.objects.write_if(manifest_address(path), Condition::None, empty.rewrite());
+            poll_once(write).unwrap().unwrap();
+        }
+        overwrite(&fixture, row_address(path, VersionId::NULL), MALFORMED);
+        poll_once(fixture.objects.delete_register(row_address(path, VersionId::NULL))).unwrap();
+    }
+    fixture.memory.miss_deletes();
+    let round_trips = fixture.linked_round_trips(fixture.objects.delete_bucket(&fixture.bucket));
+    assert!(round_trips < 200, "{round_trips}");
     assert_eq!(fixture.memory.count(quorate_protocol::types::OBJECTS_TABLE), 0);
 }
