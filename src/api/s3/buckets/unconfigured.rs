@@ -1,6 +1,8 @@
 //! Requests to read, remove or turn off features that cannot be enabled. They get the response of Amazon S3 for a
 //! bucket without the feature.
 
+use std::collections::BTreeSet;
+
 use axum::http::StatusCode;
 use axum::response::Response;
 use quorate_model::objects::InertSetting;
@@ -50,11 +52,19 @@ fn document(request: &S3Request) -> (&'static str, &'static [Element]) {
 }
 
 pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
-    let stored = read_config(request).await?.inert;
-    if let Some((_, code, message)) = MISSING.iter().find(|(name, ..)| request.query.contains(name)) {
+    let missing = MISSING.into_iter().find(|(name, ..)| request.query.contains(name));
+    if let Some((_, code, message)) = missing {
+        require_bucket(request).await?;
         return Err(not_configured(request, code, message));
     }
     let (root, elements) = document(request);
+    let has_settings = elements.iter().any(|(.., setting)| setting.is_some());
+    let stored = if has_settings {
+        read_config(request).await?.inert
+    } else {
+        require_bucket(request).await?;
+        BTreeSet::new()
+    };
     let mut xml = XmlWriter::new(root);
     for (name, value, _) in
         elements.iter().filter(|(.., setting)| setting.is_none_or(|setting| stored.contains(&setting)))

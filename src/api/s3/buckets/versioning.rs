@@ -2,10 +2,9 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use futures_util::future::try_join;
 use quorate_model::objects::{InertSetting, Versioning};
 
-use super::{audit_action, audited, configure, read_config};
+use super::{audit_action, audited, configure};
 use crate::error::{S3Result, s3_error, to_s3_error};
 use crate::request::S3Request;
 use crate::response;
@@ -23,7 +22,7 @@ pub(crate) async fn read(request: &S3Request) -> S3Result<Versioning> {
 }
 
 pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
-    let (versioning, config) = try_join(read(request), read_config(request)).await?;
+    let (versioning, config) = request.objects().versioning_and_config(request.bucket()).await.map_err(to_s3_error)?;
     let status = match versioning {
         Versioning::Enabled => Some("Enabled"),
         Versioning::Disabled => config.inert.contains(&InertSetting::VersioningSuspended).then_some("Suspended"),

@@ -12,7 +12,7 @@ pub(super) use lists::{list_parts, list_uploads};
 use quorate_model::objects::{ChecksumMode, ChecksumType, ListedPart, ObjectError, PARTS_MAX, Upload};
 use quorate_protocol::types::WallTime;
 
-use crate::buckets::acl;
+use crate::buckets::{acl, require_bucket};
 use crate::checksum::{
     ALGORITHM_HEADER, BodyHasher, CRC_ALGORITHMS, Checksum, ExpectedChecksums, TYPE_HEADER, parse_algorithm,
     parse_type, type_name,
@@ -162,7 +162,13 @@ async fn store_part(
 }
 
 pub(super) async fn abort(request: &S3Request) -> S3Result<Response> {
-    let id = require_upload(request).await?.id;
-    let aborted = request.objects().abort(request.path(), id).await;
-    aborted.map(|()| response::empty(StatusCode::NO_CONTENT)).map_err(to_upload_error(requested_id(request)))
+    let id = requested_id(request);
+    if let Some(upload) = parse_id(id) {
+        match request.objects().abort(request.path(), upload).await {
+            Err(ObjectError::NoSuchUpload) => {}
+            aborted => return aborted.map(|()| response::empty(StatusCode::NO_CONTENT)).map_err(to_s3_error),
+        }
+    }
+    require_bucket(request).await?;
+    Err(no_such_upload(id))
 }

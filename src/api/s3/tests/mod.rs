@@ -147,6 +147,32 @@ async fn delete_objects_applies_the_entries_of_a_key_in_order_and_reports_each()
 }
 
 #[tokio::test]
+async fn reads_of_settings_and_aborts_make_no_unneeded_request() {
+    let (node, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    let created = send(&s3, "POST", "/photos/cat?uploads", "").await;
+    let upload = format!("/photos/cat?uploadId={}", element(&created, "UploadId"));
+    // The count includes gets and ordinary writes. An abort reads the upload, the head and the row of `null`, and
+    // writes a GC record and a GC tombstone record.
+    for (method, target, status, requests) in [
+        ("GET", "/photos?versioning", 200, 2),
+        ("GET", "/photos?accelerate", 200, 2),
+        ("GET", "/photos?logging", 200, 1),
+        ("GET", "/photos?website", 404, 1),
+        ("DELETE", upload.as_str(), 204, 5),
+        ("DELETE", upload.as_str(), 404, 2),
+    ] {
+        let before = node.request_count();
+        let response = send(&s3, method, target, "").await;
+        assert_eq!((response.status().as_u16(), node.request_count() - before), (status, requests), "{target}");
+    }
+    send(&s3, "DELETE", "/photos", "").await;
+    for (method, target) in [("GET", "/photos?logging"), ("GET", "/photos?website"), ("DELETE", upload.as_str())] {
+        assert_eq!(element(&send(&s3, method, target, "").await, "Code"), "NoSuchBucket", "{target}");
+    }
+}
+
+#[tokio::test]
 async fn late_attempt_of_an_sdk_request_spares_a_newer_object() {
     let (_, s3) = open();
     send(&s3, "PUT", "/photos", "").await;

@@ -16,12 +16,13 @@ use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{EnabledRules, LifecycleRule};
 use super::public_access::{BucketAcl, ObjectOwnership, PublicAccessBlock, PublicReadPolicy};
-use super::{CONFIGS_KEY, bucket_address};
+use super::{BucketRecord, CONFIGS_KEY, bucket_address};
 use crate::objects::error::ObjectError;
 use crate::objects::invocation::TargetWrite;
 use crate::objects::names::BucketName;
 use crate::objects::record::{self, FormatError};
 use crate::objects::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged};
+use crate::objects::versions::Versioning;
 use crate::registers::RegisterStore;
 
 /// The maximum encoded size of a configuration. It fits 1,000 typical lifecycle rules, and bounds the nodes' caches.
@@ -174,9 +175,14 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Returns the generation and the configuration of a bucket.
     pub async fn bucket_config(&self, name: &BucketName) -> Result<(BucketGeneration, BucketConfig), StoreError<I>> {
-        let (found, generation) = self.read_config(name).await?;
-        let generation = generation.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
+        let (found, _, generation) = self.read_config(name).await?;
         Ok((generation, BucketConfig::of(&found, generation)?))
+    }
+
+    /// Returns whether a bucket keeps versions, and its configuration, with the reads of [`Self::bucket_config`].
+    pub async fn versioning_and_config(&self, name: &BucketName) -> Result<(Versioning, BucketConfig), StoreError<I>> {
+        let (found, record, generation) = self.read_config(name).await?;
+        Ok((record.versioning, BucketConfig::of(&found, generation)?))
     }
 
     /// Changes the configuration of a bucket atomically. `edit` runs again if another writer came first.
@@ -202,8 +208,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<Result<(), E>, StoreError<I>> {
         let mut target = self.target(config_address(name.to_key()));
         for _ in 0..CAS_ATTEMPTS_MAX {
-            let (found, generation) = self.read_config(name).await?;
-            let generation = generation.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
+            let (found, _, generation) = self.read_config(name).await?;
             let mut config = match BucketConfig::of(&found, generation) {
                 // Replacing a malformed item is the only way to repair it.
                 Err(FormatError::Malformed { .. }) => BucketConfig::default(),
@@ -254,11 +259,15 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(record.map(|(record, generation)| EnabledRules { generation, versioning: record.versioning, rules }))
     }
 
-    /// Reads the configuration item, and then the generation. In this order, an item of another generation is always
-    /// that of a deleted bucket, and may be replaced.
-    async fn read_config(&self, name: &BucketName) -> Result<(GetReply, Option<BucketGeneration>), StoreError<I>> {
+    /// Reads the configuration item, and then the bucket's record. In this order, an item of another generation is
+    /// always that of a deleted bucket, and may be replaced.
+    async fn read_config(
+        &self,
+        name: &BucketName,
+    ) -> Result<(GetReply, BucketRecord, BucketGeneration), StoreError<I>> {
         let found = self.read(config_address(name.to_key())).await?;
-        Ok((found, self.bucket_generation(name).await?))
+        let (record, generation) = self.find_record(name).await?;
+        Ok((found, record, generation))
     }
 }
 

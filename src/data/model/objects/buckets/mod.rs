@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, stream};
-use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::replica::stripe_position;
 use quorate_protocol::types::limits::TTL_MAX;
 use quorate_protocol::types::{
@@ -47,14 +47,14 @@ use super::read::manifest_address;
 use super::record::{self, FormatError};
 use super::store::{
     CAS_ATTEMPTS_MAX, ObjectStore, SEARCH_PAGE_ITEMS_MAX, SkippedItems, StoreError, if_unchanged, revision_of,
-    store_error, with_sort_key,
+    store_error, with_sort_key, write_error,
 };
 use super::upload::{Upload, first_manifest_address, is_shared_upload_key};
 use super::versions::head::Head;
 use super::versions::injected_bug::{VersionBug, has_bug};
 use super::versions::rows::{first_row_address, parse_row_key};
 use super::versions::{VersionId, Versioning};
-use crate::registers::RegisterStore;
+use crate::registers::{self, RegisterStore};
 
 pub(super) mod config;
 pub(super) mod lifecycle;
@@ -235,10 +235,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         for _ in 0..CAS_ATTEMPTS_MAX {
             let found = self.read(address.clone()).await?;
             let version = found.versions.first().ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
+            let mut revision = revision_of(&found)?;
             if !is_marked(version) {
                 self.ensure_empty(name).await?;
-                self.mark_record(name, version, if_unchanged(&found)?).await?;
-                continue;
+                let Some(marked) = self.mark_record(name, version, revision).await? else { continue };
+                revision = marked;
             }
             // Shared uploads stay, because their nodes would go on using them for a new bucket of this name.
             let (shared, mut uploads): (Vec<_>, Vec<_>) = self
@@ -264,7 +265,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 }
                 try_join_all(aborts).await?;
             }
-            match target.write_if(if_unchanged(&found)?, Change::Delete).await? {
+            match target.write_if(Condition::Revision(revision), Change::Delete).await? {
                 TargetWrite::Applied(_) | TargetWrite::AppliedEarlier(_) => return Ok(()),
                 TargetWrite::Canceled => return Err(ObjectError::BucketNotEmpty(name.clone())),
                 TargetWrite::ConditionFailed(_) => {}
@@ -273,19 +274,22 @@ impl<I: RegisterStore> ObjectStore<I> {
         Err(ObjectError::Contended)
     }
 
-    /// Copies the bucket record `version` to the GC table, and marks it if it is `unchanged`. Object GC clears the mark
-    /// before it removes the copy.
+    /// Copies the bucket record `version` to the GC table, and marks it if it still has `revision`. Returns the
+    /// revision of the mark. Object GC clears the mark before it removes the copy.
     async fn mark_record(
         &self,
         name: &BucketName,
         version: &Version,
-        unchanged: Condition,
-    ) -> Result<(), StoreError<I>> {
+        revision: Revision,
+    ) -> Result<Option<Revision>, StoreError<I>> {
         let value = version.value.clone();
         self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value.clone(), Bytes::new()).await?;
         let expires_at = Expiry::relative(TTL_MAX).expect("the TTL is valid");
         let mark = Change::Put { value, expires_at, preserved_time: Some(version.write_time()) };
-        self.with_purpose(WritePurpose::FreeSpace).write_if(name.record_address(), unchanged, mark).await.map(drop)
+        let items = self.items.with_purpose(WritePurpose::FreeSpace);
+        let write = registers::write(&items, name.record_address(), Condition::Revision(revision), mark);
+        let decision = write.await.map_err(write_error)?;
+        Ok(decision.current.is_none().then_some(decision.revision))
     }
 
     /// Fails if the bucket has a version or a marker. Otherwise deletes its empty and malformed heads, which no listing

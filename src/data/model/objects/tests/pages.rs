@@ -76,6 +76,12 @@ fn page_of_buckets_reads_a_few_rows_of_each_stripe() {
 }
 
 #[test]
+fn delete_of_an_empty_bucket_takes_nine_round_trips() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.linked_round_trips(fixture.objects.delete_bucket(&fixture.bucket)), 9);
+}
+
+#[test]
 fn delete_of_a_bucket_aborts_its_uploads_concurrently() {
     let fixture = Fixture::with_link(0);
     let link = fixture.memory.set_link(None);
