@@ -215,6 +215,20 @@ impl Envelope {
         reader.is_at_end().then_some(Self { definition_version, content, pending, receipts })
     }
 
+    /// Returns the attempt of a valid envelope whose intent has a change. An envelope without an intent is not decoded.
+    pub(crate) fn decode_attempt(bytes: &Bytes) -> Option<Attempt> {
+        let mut header = Reader::new(bytes);
+        header.byte()?;
+        header.integer()?;
+        if header.byte()? & SECTION_INTENT == 0 {
+            return None;
+        }
+        match Self::read(&mut Reader::new(bytes))?.pending {
+            Some(Pending::Intent(Intent { attempt, change: Some(_) })) => Some(attempt),
+            _ => None,
+        }
+    }
+
     /// Returns the definition version and the image of a valid envelope that has an image and no pending work.
     pub(crate) fn decode_to_json(bytes: &Bytes, key_names: &BTreeSet<String>) -> Option<(u64, JsonImage)> {
         let reader = &mut Reader::new(bytes);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `write` | The write path, which every change of an item takes |
 //! | `settle` | The resolution of intents and events, for readers and for writers |
+//! | `intents` | The concurrent reads for the intents in a page |
 //! | `complete` | The work that follows the compare-and-set of a write |
 //! | `answer` | The result of a write, as its receipt keeps it for a retry |
 //! | `draft` | The effect of a write on an item, as a pure function |
@@ -18,6 +19,7 @@ mod batch;
 mod collection;
 mod complete;
 mod draft;
+mod intents;
 mod options;
 mod read;
 mod settle;
@@ -28,6 +30,7 @@ mod write;
 pub(crate) use batch::BatchWriteItem;
 pub(crate) use collection::ItemCollectionMetrics;
 pub(crate) use draft::{Action, ItemWrite, Written};
+pub(crate) use intents::{HeldItem, IntentReads};
 pub(crate) use options::{ReturnOptions, ReturnParameters};
 use quorate_protocol::types::Address;
 pub(crate) use read::{BatchGetItem, GetItem, address_of, parse_projection};

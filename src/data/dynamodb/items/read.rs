@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_model::registers::Snapshot;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::Address;
 use serde::{Deserialize, Serialize};
@@ -12,11 +11,12 @@ use serde_json::value::RawValue;
 
 use super::require_distinct;
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
+use crate::envelope::Envelope;
 use crate::expression::{Names, Parameters, Projection, check_key_paths};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableDefinition, TableName};
 use crate::value::{Image, Item, UniqueMap, Value};
-use crate::{Error, ResponseQuota, Session, Store, store};
+use crate::{Error, ResponseQuota, Session, Store};
 
 /// Maximum number of keys in a batch, as at AWS.
 const KEYS_MAX: usize = 100;
@@ -56,13 +56,12 @@ impl Request for GetItem {
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Vec<u8>, Error> {
         let projection =
             parse_projection(self.attributes_to_get, self.projection_expression, self.expression_attribute_names)?;
-        let table = session.table(&self.table_name).await?;
+        let mut table = session.table(&self.table_name).await?;
         let address = address_of(table.definition(), &self.key.0)?;
         check_key_paths(table.definition(), projection.as_ref(), None)?;
-        let stored = store::read(&session.store, &address).await?;
-        let mut read = LeasedReads::new(table);
-        let item = read.decode(&address, &stored).await?;
-        read.confirm().await?;
+        let mut check = LeaseCheck::default();
+        let item = check.add(read_visible(&table, &address).await?);
+        check.confirm(&mut table).await?;
         let capacity = Capacity::read(item.as_ref().map_or(0, Image::size), self.consistent_read.into());
         let mut json = Vec::with_capacity(64 + item.as_ref().map_or(0, |item| item.stored().len() * 5 / 4));
         json.push(b'{');
@@ -100,32 +99,33 @@ pub(crate) fn address_of(table: &TableDefinition, key: &Item) -> Result<Address,
     Ok(table.key_schema.encode_key(key)?.address(table.storage()))
 }
 
-/// The reads of one request under the lease of one table.
-struct LeasedReads<S> {
-    table: LeasedTable<S>,
+/// Reads an item, and the record of its intent if it has one.
+async fn read_visible<S: Store>(table: &LeasedTable<S>, address: &Address) -> Result<Envelope, Error> {
+    let item = table.get(address).await?;
+    table.visible(address, item).await
+}
+
+/// The check that the items which a request has read belong to the leased definition of their table.
+#[derive(Clone, Copy, Default)]
+struct LeaseCheck {
     /// The highest version of the table's definition that an envelope has named.
     version: u64,
     has_absent_item: bool,
 }
 
-impl<S: Store> LeasedReads<S> {
-    const fn new(table: LeasedTable<S>) -> Self {
-        Self { table, version: 0, has_absent_item: false }
-    }
-
-    /// Returns the item that was read at `address`. It counts only after [`Self::confirm`].
-    async fn decode(&mut self, address: &Address, stored: &Snapshot) -> Result<Option<Image>, Error> {
-        let envelope = self.table.visible(address, self.table.decode(address, stored)?).await?;
+impl LeaseCheck {
+    /// Returns the item in `envelope`. It counts only after [`Self::confirm`].
+    fn add(&mut self, envelope: Envelope) -> Option<Image> {
         self.version = self.version.max(envelope.definition_version);
         self.has_absent_item |= envelope.content.image.is_none();
-        Ok(envelope.into_image())
+        envelope.into_image()
     }
 
     /// Checks the definition again if the items may not belong to it.
-    async fn confirm(&mut self) -> Result<(), Error> {
+    async fn confirm<S: Store>(self, table: &mut LeasedTable<S>) -> Result<(), Error> {
         // After a slow read, an item may be absent only because its table was deleted and purged.
-        if self.version > self.table.definition().version || self.has_absent_item {
-            self.table.renew(self.version).await?;
+        if self.version > table.definition().version || self.has_absent_item {
+            table.renew(self.version).await?;
         }
         Ok(())
     }
@@ -274,13 +274,12 @@ impl Request for BatchGetItem {
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<BatchGetResponse, Error> {
         let mut tables = validate(self.request_items.0)?;
-        let held = session.tables(tables.iter().map(|table| &table.name).collect()).await?;
-        let mut leased: Vec<_> = held.into_iter().map(LeasedReads::new).collect();
+        let mut leases = session.tables(tables.iter().map(|table| &table.name).collect()).await?;
         // The position of each key's table, and the key's address.
         let mut keys = Vec::new();
         for (position, table) in tables.iter().enumerate() {
             for key in &table.request.keys {
-                keys.push((position, address_of(leased[position].table.definition(), &key.0)?));
+                keys.push((position, address_of(leases[position].definition(), &key.0)?));
             }
         }
         require_distinct(keys.iter().map(|(_, address)| address))?;
@@ -290,16 +289,19 @@ impl Request for BatchGetItem {
             json: BATCH_JSON_BYTES_MAX,
             quota: session.requester.response_quota(),
         };
-        let mut reads =
-            stream::iter(0..keys.len()).map(|index| store::read(&session.store, &keys[index].1)).buffered(READS_MAX);
-        for (position, address) in &keys {
-            let stored = reads.next().await.expect("each key has a read")?;
-            let item = leased[*position].decode(address, &stored).await?;
+        let mut checks = vec![LeaseCheck::default(); leases.len()];
+        let mut reads = stream::iter(0..keys.len())
+            .map(|index| read_visible(&leases[keys[index].0], &keys[index].1))
+            .buffered(READS_MAX);
+        for (position, _) in &keys {
+            let envelope = reads.next().await.expect("each key has a read")?;
+            let item = checks[*position].add(envelope);
             if !tables[*position].add(item, &mut budget)? {
                 break;
             }
         }
-        let checks: Vec<_> = leased.iter_mut().map(LeasedReads::confirm).collect();
+        drop(reads);
+        let checks: Vec<_> = checks.into_iter().zip(&mut leases).map(|(check, table)| check.confirm(table)).collect();
         stream::iter(checks).buffered(READS_MAX).try_collect::<()>().await?;
         Ok(respond(tables, self.return_consumed_capacity))
     }

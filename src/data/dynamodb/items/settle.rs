@@ -4,12 +4,11 @@
 //! index that should list it. Only a settled item is changed. Each step toward that state is one compare-and-set that
 //! any node may try at any time, so the crash of a writer leaves nothing that only that writer could finish.
 
-use std::collections::BTreeMap;
-
 use quorate_model::registers::{self, Snapshot, WriteError};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Expiry, Instant};
 
+use super::IntentReads;
 use crate::envelope::{Attempt, Cause, Content, Envelope, Event, Intent, Pending};
 use crate::streams::StreamStatus;
 use crate::tables::LeasedTable;
@@ -79,19 +78,19 @@ impl<S: Store> LeasedTable<S> {
 
     /// Returns the envelope that a reader shows: its content is that of the intent, if the transaction has committed.
     pub(crate) async fn visible(&self, address: &Address, item: StoredItem) -> Result<Envelope, Error> {
-        self.visible_with(address, item, &mut BTreeMap::new()).await
+        self.visible_with(address, item, &mut IntentReads::default()).await
     }
 
-    /// Like [`Self::visible`], but reads only the records of attempts that are not in `outcomes`, and adds them.
+    /// Like [`Self::visible`], but repeats none of `reads`, and adds the states of the attempts that it reads.
     pub(crate) async fn visible_with(
         &self,
         address: &Address,
         item: StoredItem,
-        outcomes: &mut BTreeMap<u128, AttemptState>,
+        reads: &mut IntentReads,
     ) -> Result<Envelope, Error> {
         match &item.envelope.pending {
             Some(Pending::Intent(Intent { change: Some(_), .. })) => {
-                Box::pin(self.read_intent(address, item, outcomes)).await
+                Box::pin(self.read_intent(address, item, reads)).await
             }
             Some(Pending::Event(event)) => {
                 streams::notice(self, address, event);
@@ -105,26 +104,32 @@ impl<S: Store> LeasedTable<S> {
         &self,
         address: &Address,
         mut item: StoredItem,
-        outcomes: &mut BTreeMap<u128, AttemptState>,
+        reads: &mut IntentReads,
     ) -> Result<Envelope, Error> {
         for _ in 0..ROUNDS_MAX {
             let Some(Pending::Intent(Intent { attempt, change: Some(change) })) = item.envelope.pending.take() else {
                 return Ok(item.envelope);
             };
-            let state = match outcomes.get(&attempt.id).copied() {
+            let state = match reads.outcomes.get(&attempt.id).copied() {
                 Some(state) => state,
                 None => transactions::read_state(self, &attempt).await?,
             };
-            outcomes.insert(attempt.id, state);
+            reads.outcomes.insert(attempt.id, state);
             match state {
                 AttemptState::Pending => return Ok(item.envelope),
                 AttemptState::Committed => return Ok(Envelope { content: change, ..item.envelope }),
                 AttemptState::Ended if self.has_bug(InjectedBug::NoReread) => return Ok(item.envelope),
                 // A transaction that commits ends only after it has installed its intents.
-                AttemptState::Ended => match self.get(address).await? {
-                    current if current.revision == item.revision => return Ok(item.envelope),
-                    current => item = current,
-                },
+                AttemptState::Ended => {
+                    let current = match reads.second_reads.remove(&(address.clone(), item.revision)) {
+                        Some(current) => current,
+                        None => self.get(address).await?,
+                    };
+                    if current.revision == item.revision {
+                        return Ok(item.envelope);
+                    }
+                    item = current;
+                }
             }
         }
         Err(too_many_changes())

@@ -26,6 +26,7 @@ use crate::indexes::{
     self, Entry, IndexDefinition, IndexKind, IndexProjection, IndexStatus, ItemDigest, SORT_KEY_BYTES_KEPT,
     append_prefix, append_value,
 };
+use crate::items::HeldItem;
 use crate::key::{EncodedKey, KeySchema, shorten_partition};
 use crate::tables::{LeasedTable, TableDefinition, TableName};
 use crate::value::{Item, Value};
@@ -179,6 +180,12 @@ impl<'a, S: Store> IndexRead<'a, S> {
         let groups: Vec<_> = batch.chunk_by(|left, right| left.digest == right.digest).collect();
         let gets: Vec<_> = groups.iter().map(|entries| read_item(&table.store, &entries[0], page.fetches)).collect();
         let items = try_join_all(gets).await.map_err(|error| Error::from_store::<S>(&error))?;
+        let held = groups
+            .iter()
+            .zip(&items)
+            .filter_map(|(entries, stored)| HeldItem::of(&entries[0].item, stored.revision, stored.value.as_ref()?))
+            .collect();
+        table.read_intents(held, &mut page.builder.rows.intents).await?;
         for (entries, stored) in groups.into_iter().zip(items) {
             let entry = &entries[0];
             let bytes = stored.value.as_ref().map_or(0, Bytes::len);

@@ -18,7 +18,7 @@ use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
 use crate::envelope::{Envelope, Intent, Pending};
 use crate::error::Violations;
 use crate::expression::{Condition, KeyCondition, Parameters, Projection, WORK_BYTES_MAX};
-use crate::items::StoredItem;
+use crate::items::{HeldItem, StoredItem};
 use crate::key::{EncodedKey, KeyAttribute, KeySchema};
 use crate::tables::{LeasedTable, TableName};
 use crate::value::stored::{JsonImage, write_image};
@@ -168,8 +168,24 @@ impl PageBuilder {
         PAGE_BYTES.saturating_sub(self.rows.bytes())
     }
 
+    /// Evaluates items of a table, in the order of the page, until it is full. Returns whether it is.
+    pub(super) async fn add_until_full<S: Store>(
+        &mut self,
+        table: &LeasedTable<S>,
+        items: Vec<(Address, GetReply)>,
+        requester: &dyn Requester,
+    ) -> Result<bool, Error> {
+        table.read_intents(held_items(&items), &mut self.rows.intents).await?;
+        for (address, reply) in items {
+            if self.add_stored(table, &address, reply, requester).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Evaluates the item of a table that was read at `address`. Returns whether the page is then full.
-    pub(super) async fn add_stored<S: Store>(
+    async fn add_stored<S: Store>(
         &mut self,
         table: &LeasedTable<S>,
         address: &Address,
@@ -235,7 +251,7 @@ impl PageBuilder {
         self.end_if_slow(&table.store);
         let has_intent = matches!(item.envelope.pending, Some(Pending::Intent(Intent { change: Some(_), .. })));
         let revision = (!has_intent).then_some(item.revision);
-        let envelope = table.visible_with(address, item, &mut self.rows.outcomes).await?;
+        let envelope = table.visible_with(address, item, &mut self.rows.intents).await?;
         self.definition_version = self.definition_version.max(envelope.definition_version);
         Ok(envelope.into_image().map(|image| VisibleItem { image, revision }))
     }
@@ -279,6 +295,8 @@ impl PageBuilder {
         requester: &dyn Requester,
     ) -> Result<Page, Error> {
         while let Some(rereads) = self.rows.reread(&table, table.definition().storage()).await? {
+            let held = rereads.iter().flat_map(|reread| held_items(&reread.items)).collect();
+            table.read_intents(held, &mut self.rows.intents).await?;
             for reread in rereads {
                 self.rows.remove_missing(&reread);
                 let bytes =
@@ -304,6 +322,14 @@ impl PageBuilder {
         let items = (self.select != Some(Select::Count)).then(|| rows.into_iter().filter_map(|row| row.json).collect());
         Page { items, count, scanned_count, last_evaluated_key, consumed_capacity }
     }
+}
+
+/// Returns those of `items` that have an intent with a change.
+fn held_items(items: &[(Address, GetReply)]) -> Vec<HeldItem> {
+    items
+        .iter()
+        .filter_map(|(address, reply)| HeldItem::of(address, reply.revision()?, &reply.versions.last()?.value))
+        .collect()
 }
 
 /// Ends the charge for stored items of `bytes` that a page has read and dropped.

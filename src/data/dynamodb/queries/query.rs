@@ -2,13 +2,12 @@
 
 use std::ops::Range;
 
-use quorate_model::item_store::read_page;
 use quorate_protocol::access::AccessLevel;
 use serde::Deserialize;
 
 use super::index::IndexRead;
 use super::page::{Page, PageBuilder, PageParameters, encode_start_key};
-use super::range::{KeyRange, Position, invalid_sort_key};
+use super::range::{KeyRange, Position, read_range};
 use crate::expression::{
     ConditionalOperator, LegacyCondition, Names, Parameters, SortCondition, Values, check_key_paths,
 };
@@ -125,19 +124,14 @@ async fn fill<S: Store>(
     mut range: KeyRange,
     page: &mut PageBuilder,
 ) -> Result<(), Error> {
-    let store = &session.store;
     let table = leased.definition();
     while let Some(request) = range.request(table.storage(), page.items_left(), page.bytes_left()) {
-        let mut address = request.first.clone();
-        let found = read_page(store, request).await.map_err(|error| Error::from_store::<S>(&error))?;
+        let found = read_range(&session.store, request).await?;
         if found.items.is_empty() && session.database.has_bug(InjectedBug::QueryEndsAtEmptyRange) {
             break;
         }
-        for (sort, reply) in found.items {
-            address.set_sort(sort).map_err(|_| invalid_sort_key())?;
-            if page.add_stored(leased, &address, reply, session.requester).await? {
-                return Ok(());
-            }
+        if page.add_until_full(leased, found.items, session.requester).await? {
+            break;
         }
         let Some(last) = found.last_key else { break };
         range.advance(last);

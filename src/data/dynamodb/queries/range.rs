@@ -127,6 +127,6 @@ pub(super) fn check_start(range: &Range<Position>, sort: &Bytes) -> Result<(), E
     }
 }
 
-pub(super) fn invalid_sort_key() -> Error {
+fn invalid_sort_key() -> Error {
     Error::new(ErrorKind::InternalServerError, "failed to decode a stored sort key")
 }

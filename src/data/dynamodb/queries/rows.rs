@@ -26,6 +26,7 @@ use quorate_protocol::wire::GetReply;
 
 use super::page::PAGE_BYTES;
 use super::range::{KeyRange, Position, read_range};
+use crate::items::IntentReads;
 use crate::tables::LeasedTable;
 use crate::transactions::AttemptState;
 use crate::value::Item;
@@ -131,8 +132,8 @@ pub(super) struct PageRows {
     json_bytes: usize,
     /// Whether the page ends at its last row. It stays full if a row shrinks, because later rows were dropped.
     is_full: bool,
-    /// The states of the attempts whose intents the page has met, by ID. Only a reread decides a pending one again.
-    pub(super) outcomes: BTreeMap<u128, AttemptState>,
+    /// The reads for the intents that the page has met. Only a reread decides a pending attempt again.
+    pub(super) intents: IntentReads,
     /// The partition keys to reread, each with the place below which its rows are not final.
     rereads: BTreeMap<Bytes, Position>,
     is_rereading: bool,
@@ -153,7 +154,7 @@ impl PageRows {
             bytes: 0,
             json_bytes: 0,
             is_full: false,
-            outcomes: BTreeMap::new(),
+            intents: IntentReads::default(),
             rereads: BTreeMap::new(),
             is_rereading: false,
             reread_rows: 0,
@@ -286,7 +287,7 @@ impl PageRows {
 
     /// Returns whether the page has met an intent, and may still read all of its rows again.
     pub(super) fn may_restart(&self) -> bool {
-        let has_met_intent = self.has_met_intent || !self.outcomes.is_empty();
+        let has_met_intent = self.has_met_intent || !self.intents.outcomes.is_empty();
         has_met_intent && self.restarts < RESTARTS_MAX && self.rows.len() <= RESTART_ROWS_MAX
     }
 
@@ -331,8 +332,8 @@ impl PageRows {
             return Ok(None);
         }
         self.is_rereading = true;
-        self.has_met_intent |= !self.outcomes.is_empty();
-        self.outcomes.retain(|_, state| *state != AttemptState::Pending);
+        self.has_met_intent |= !self.intents.outcomes.is_empty();
+        self.intents.outcomes.retain(|_, state| *state != AttemptState::Pending);
         let mut parts = Vec::new();
         let mut reads = Vec::new();
         while reads.len() < REREADS_MAX

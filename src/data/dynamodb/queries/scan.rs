@@ -105,10 +105,8 @@ async fn fill<S: Store>(
     page: &mut PageBuilder,
 ) -> Result<(), Error> {
     while let Some(batch) = walk.next_batch().await? {
-        for (address, reply) in batch {
-            if page.add_stored(leased, &address, reply, session.requester).await? {
-                return Ok(());
-            }
+        if page.add_until_full(leased, batch, session.requester).await? {
+            break;
         }
     }
     Ok(())

@@ -412,6 +412,35 @@ fn query_gets_no_item_that_had_moved_away_before_it_began() {
     assert_eq!(things.cost([things.table.storage(), things.index().id.storage()], query)[0], [0, 1, 0]);
 }
 
+/// Each item has the intent of another attempt, which has ended without removing it.
+#[test]
+fn reads_of_many_items_with_intents_take_few_rounds() {
+    let things = Things::new();
+    for id in 0..100 {
+        things.put(&thing(id, b"r"));
+        let stored = things.envelope(&things.address(id)).unwrap();
+        let attempt = Attempt { record: id.to_string().into(), id: id.unsigned_abs().into() };
+        let pending = Some(Pending::Intent(Intent { attempt, change: Some(Content::default()) }));
+        things.state().put(things.address(id), Envelope { pending, ..stored }.encode());
+    }
+    things.advance(3 * SECOND);
+    let values = json!({":p": text("p")});
+    let query = json!({"TableName": "things", "KeyConditionExpression": "p = :p", "ExpressionAttributeValues": values});
+    let keys: Vec<_> = (0..100).map(key).collect();
+    for (operation, request, items) in [
+        ("Query", query, "/Items"),
+        ("Scan", json!({"TableName": "things"}), "/Items"),
+        ("Query", read("Query", &json!({})), "/Items"),
+        ("Scan", read("Scan", &json!({})), "/Items"),
+        ("BatchGetItem", json!({"RequestItems": {"things": {"Keys": keys}}}), "/Responses/things"),
+    ] {
+        let start = things.elapsed();
+        let response = things.call(operation, request.clone()).unwrap();
+        assert_eq!(response.pointer(items).unwrap().as_array().unwrap().len(), 100, "{request}");
+        assert!(things.elapsed() <= start + 60 * 2 * LATENCY, "more than 60 rounds: {request}");
+    }
+}
+
 #[test]
 fn page_ends_by_the_size_of_what_the_index_projects() {
     let things = Things::new();
