@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, select};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
-use quorate_protocol::types::{Address, DYNAMODB_TRANSACTIONS_TABLE, PartitionId};
+use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, DYNAMODB_TRANSACTIONS_TABLE, PartitionId};
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
@@ -621,6 +621,30 @@ fn recovery_ends_a_committed_record_whatever_became_of_its_items() {
         assert_eq!(balance(&cluster.call("GetItem", key(0)).unwrap()), -1);
         assert_eq!(cluster.nodes[2].database.stats.transactions_recovered.get(), 1);
     }
+}
+
+#[test]
+fn recovery_reads_the_definition_of_a_deleted_table_once() {
+    let cluster = bank();
+    // The installs follow the record, twenty intents and the commit.
+    cluster.fail_write(22, OUTAGE, Some(OUTAGE));
+    cluster.call(WRITE, actions((0..20).map(|account| json!({"Update": add(account, 1)})))).unwrap_err();
+    cluster.call_at(1, "DeleteTable", json!({"TableName": "odd"})).unwrap();
+    cluster.take_requests();
+    assert_eq!(cluster.recover(), Ok(1));
+    let requests = cluster.take_requests();
+    let reads = requests.iter().filter(|request| request.node == 2 && request.table == DYNAMODB_CATALOG_TABLE);
+    assert_eq!(reads.count(), 2);
+}
+
+/// Each read of the catalog outlasts the lease that it gives.
+#[test]
+fn snapshot_reads_each_definition_once_before_and_once_after_its_items() {
+    let cluster = bank();
+    cluster.fail_if(Fault::DelayReply(Duration::from_secs(1)), |request| request.table == DYNAMODB_CATALOG_TABLE);
+    cluster.take_requests();
+    cluster.call_at(1, "TransactGetItems", gets(20)).unwrap();
+    assert_eq!(cluster.take_requests().iter().filter(|request| request.table == DYNAMODB_CATALOG_TABLE).count(), 4);
 }
 
 #[test]

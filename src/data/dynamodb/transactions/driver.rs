@@ -3,7 +3,7 @@
 //! The request only stores the intents. If its client disconnects, the task aborts the attempt at once, or finishes it
 //! if it was told to commit. After the creation of the record, the task depends on none of the requester's quotas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -307,13 +307,17 @@ pub(super) async fn finish<S: Store>(
     deadline: Instant,
 ) -> Result<bool, Error> {
     let Phase::Committed(items) = &record.phase else { return Ok(false) };
+    let names: BTreeSet<_> = items.iter().map(|(name, _)| name.clone()).collect();
+    let reads: Vec<_> = names.iter().map(|name| LeasedTable::open(database, store, store, name)).collect();
+    let leases: Vec<_> = stream::iter(reads).buffered(CONCURRENCY_MAX).collect().await;
+    let tables: BTreeMap<_, _> = names.into_iter().zip(leases).collect();
     let mut targets = Vec::new();
     for (name, address) in items {
-        match LeasedTable::open(database, store, store, name).await {
+        match &tables[name] {
             Ok(table) if table.definition().storage() == address.table() => {
-                targets.push(Target { table, address: address.clone(), intent: None });
+                targets.push(Target { table: table.clone(), address: address.clone(), intent: None });
             }
-            Err(error) if error.kind != ErrorKind::ResourceNotFound => return Err(error),
+            Err(error) if error.kind != ErrorKind::ResourceNotFound => return Err(error.clone()),
             // The table was deleted with its intents.
             _ => {}
         }

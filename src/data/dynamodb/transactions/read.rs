@@ -83,6 +83,8 @@ struct Observation {
     /// The attempt of the item's intent.
     attempt: Option<Attempt>,
     has_change: bool,
+    /// The version of the table's definition that the envelope names.
+    definition_version: u64,
     /// The size of the item without its intent.
     bytes: usize,
 }
@@ -122,10 +124,17 @@ async fn observe<S: Store>(
     }
     let envelope = table.decode(&item.address, &stored)?.envelope;
     let bytes = envelope.content.image.as_ref().map_or(0, Image::size);
+    let definition_version = envelope.definition_version;
     let Some(Pending::Intent(intent)) = envelope.pending else {
-        return Ok(Observation { stored, attempt: None, has_change: false, bytes });
+        return Ok(Observation { stored, attempt: None, has_change: false, definition_version, bytes });
     };
-    Ok(Observation { stored, attempt: Some(intent.attempt), has_change: intent.change.is_some(), bytes })
+    Ok(Observation {
+        stored,
+        attempt: Some(intent.attempt),
+        has_change: intent.change.is_some(),
+        definition_version,
+        bytes,
+    })
 }
 
 async fn identified_state<S: Store>(table: &LeasedTable<S>, attempt: &Attempt) -> Result<(u128, AttemptState), Error> {
@@ -192,14 +201,23 @@ impl<S: Store> SnapshotRead<S> {
         Ok(())
     }
 
+    /// Renews the leases. After a slow read, an item may be absent only because its table was deleted and purged.
+    async fn confirm_tables(&mut self) -> Result<(), Error> {
+        let mut versions = vec![0_u64; self.tables.leases.len()];
+        for (item, observation) in self.items.iter().zip(&self.observed) {
+            versions[item.table] = observation.definition_version.max(versions[item.table]);
+        }
+        let renewals: Vec<_> =
+            self.tables.leases.iter_mut().zip(versions).map(|(table, version)| table.renew(version)).collect();
+        stream::iter(renewals).buffer_unordered(READS_MAX).try_collect::<()>().await
+    }
+
     /// Returns the image that the snapshot has for an action.
-    async fn image(&mut self, position: usize) -> Result<Option<Image>, Error> {
+    async fn image(&self, position: usize) -> Result<Option<Image>, Error> {
         let ActionItem { table, address } = &self.items[position];
-        let table = &mut self.tables.leases[*table];
+        let table = &self.tables.leases[*table];
         let observation = &self.observed[position];
         let mut item = table.decode(address, &observation.stored)?;
-        // After a slow read, an item may be absent only because its table was deleted and purged.
-        table.renew(item.envelope.definition_version).await?;
         if let Some(Pending::Intent(Intent { change: Some(change), .. })) =
             item.envelope.pending.take_if(|pending| matches!(pending, Pending::Intent(_)))
             && observation.state_in(&self.outcomes) == Some(AttemptState::Committed)
@@ -235,6 +253,7 @@ impl Request for TransactGetItems {
         let items = locate(positions, addresses)?;
         let mut read = SnapshotRead { tables, items, observed: Vec::new(), outcomes: States::new() };
         read.find_snapshot(session).await?;
+        read.confirm_tables().await?;
 
         let quota = session.requester.response_quota();
         let mut responses = Vec::new();
