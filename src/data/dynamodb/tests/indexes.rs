@@ -412,6 +412,19 @@ fn query_gets_no_item_that_had_moved_away_before_it_began() {
     assert_eq!(things.cost([things.table.storage(), things.index().id.storage()], query)[0], [0, 1, 0]);
 }
 
+#[test]
+fn query_behind_ten_thousand_deleted_entries_doubles_its_ranges() {
+    let things = Things::new();
+    let first = things.index().key_of(&item(&thing(0, b"a"))).unwrap();
+    let address = things.address(0);
+    for nonce in 0..10_000 {
+        things.state().delete(first.entry_address(things.index(), &address, nonce));
+    }
+    things.put(&thing(1, b"z"));
+    let query = || assert_eq!(ids(&[things.read("Query", &json!({"Limit": 1})).unwrap()]), [1]);
+    assert_eq!(things.cost([things.table.storage(), things.index().id.storage()], query), [[0, 1, 0], [19, 0, 0]]);
+}
+
 /// Each item has the intent of another attempt, which has ended without removing it.
 #[test]
 fn reads_of_many_items_with_intents_take_few_rounds() {

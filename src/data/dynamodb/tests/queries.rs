@@ -328,6 +328,21 @@ fn deleted_items_do_not_shorten_a_page() {
     }
 }
 
+/// The test store lists every tombstone, as disagreeing owners would, so a scan gets each of them.
+#[test]
+fn page_behind_ten_thousand_deleted_items_takes_few_rounds() {
+    let things = Things::new(Some("N"));
+    for number in 0..10_000 {
+        things.cluster.state().delete(things.address(&key("a", number)));
+    }
+    things.put(&key("a", 10_000));
+    for (operation, rounds) in [("Query", 25), ("Scan", 400)] {
+        let start = things.cluster.elapsed();
+        assert_eq!(things.read(operation, &json!({"Limit": 1})).unwrap()["Items"], json!([key("a", 10_000)]));
+        assert!(things.cluster.elapsed() <= start + 2 * LATENCY * rounds, "{operation}");
+    }
+}
+
 #[test]
 fn slow_page_does_not_end_among_deleted_items() {
     for are_owners_divided in [false, true] {
