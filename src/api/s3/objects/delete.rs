@@ -4,7 +4,7 @@
 //! adds a marker.
 //!
 //! `DeleteObjects` handles its keys concurrently, and the entries of one key in their order. Consecutive entries that
-//! name versions of a key, and have no condition, are deleted in batches.
+//! name versions of a key are deleted in batches.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use quorate_frontend::NodeItemStore;
 use quorate_model::objects::{
-    Deletion, Invocation, ObjectCondition, ObjectName, ObjectPath, ObjectStore, REMOVALS_MAX, VersionDelete, VersionId,
-    Versioning,
+    ConditionalDelete, Deletion, Invocation, ObjectCondition, ObjectName, ObjectPath, ObjectStore, REMOVALS_MAX,
+    VersionDelete, VersionId, Versioning,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -28,7 +28,7 @@ use crate::error_xml::bounded;
 use crate::request::S3Request;
 use crate::response;
 use crate::transfer::budget::BufferUse;
-use crate::transfer::storage_quota::{add_marker, admit_delete};
+use crate::transfer::storage_quota::{add_marker, admit_batch, admit_delete};
 use crate::xml::{XmlElement, malformed};
 use crate::xml_writer::XmlWriter;
 
@@ -140,13 +140,11 @@ impl BulkDelete<'_> {
     }
 
     async fn delete_key(&self, entries: &[NumberedTarget]) -> S3Result<()> {
-        let runs = entries.chunk_by(|one, next| self.batched(one).is_some() && self.batched(next).is_some());
+        let runs = entries.chunk_by(|one, next| self.batched_id(one).and(self.batched_id(next)).is_some());
         let batches: Vec<_> = runs.flat_map(|run| run.chunks(REMOVALS_MAX)).collect();
         for batch in batches {
-            let results = match Box::pin(self.delete_batch(batch)).await {
-                Ok(deletions) => deletions.into_iter().map(|deletion| deletion.map(Ok)).collect(),
-                Err(error) => vec![Some(Err(error)); batch.len()],
-            };
+            let results = Box::pin(self.delete_batch(batch)).await;
+            let results = results.unwrap_or_else(|error| vec![Some(Err(error)); batch.len()]);
             for (entry, result) in batch.iter().zip(results) {
                 let result = match result {
                     Some(result) => result,
@@ -159,26 +157,26 @@ impl BulkDelete<'_> {
     }
 
     /// Returns the version that an entry names, if a batch may delete it.
-    fn batched(&self, entry: &NumberedTarget) -> Option<VersionDelete> {
-        let id = entry.target.version?;
-        let is_batched = self.versioning == Versioning::Enabled && entry.target.condition == ObjectCondition::None;
-        is_batched.then(|| VersionDelete { id, invocation: self.invocation(entry) })
+    fn batched_id(&self, entry: &NumberedTarget) -> Option<VersionId> {
+        entry.target.version.filter(|_| self.versioning == Versioning::Enabled)
+    }
+
+    fn batched(&self, entry: &NumberedTarget) -> Option<ConditionalDelete> {
+        let version = VersionDelete { id: self.batched_id(entry)?, invocation: self.invocation(entry) };
+        Some(ConditionalDelete { version, condition: entry.target.condition.clone() })
     }
 
     /// Deletes versions of one key together. Returns `None` for each entry that must be applied alone.
-    async fn delete_batch(&self, batch: &[NumberedTarget]) -> S3Result<Vec<Option<Deletion>>> {
+    async fn delete_batch(&self, batch: &[NumberedTarget]) -> S3Result<Vec<Option<S3Result<Deletion>>>> {
         let request = self.request;
         let [NumberedTarget { target: first, .. }, _, ..] = batch else { return Ok(vec![None]) };
         request.caller.require_admin(request.bucket(), DELETE_VERSION)?;
         let _permits = self.acquire(batch.len()).await;
-        // A bucket without room admits a batch only if that frees space.
-        match admit_delete(request, &first.name, first.version, &first.condition).await {
-            Err(error) if error.code == S3ErrorCode::SlowDown => return Ok(vec![None; batch.len()]),
-            admitted => admitted?,
-        }
         let deletes: Vec<_> = batch.iter().filter_map(|entry| self.batched(entry)).collect();
+        admit_batch(request, &first.name, &deletes).await?;
         let path = ObjectPath::new(request.bucket(), &first.name);
-        request.objects().delete_versions(path, &deletes).await.map_err(to_s3_error)
+        let results = request.objects().delete_versions_if(path, &deletes).await.map_err(to_s3_error)?;
+        Ok(results.into_iter().map(|result| result.map(|decided| decided.map_err(to_s3_error))).collect())
     }
 
     async fn delete_alone(&self, entry: &NumberedTarget) -> S3Result<Deletion> {

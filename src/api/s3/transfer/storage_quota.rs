@@ -11,8 +11,8 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use quorate_frontend::{NodeItemStore, StorageMeter, StorageReservation};
 use quorate_model::objects::{
-    Deletion, EarlierAttempt, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectPath, ObjectStore,
-    VersionId, manifest_bytes,
+    ConditionalDelete, Deletion, EarlierAttempt, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectPath,
+    ObjectStore, VersionId, manifest_bytes,
 };
 use quorate_protocol::wire::{Failure, FailureCode};
 
@@ -136,6 +136,16 @@ pub(crate) async fn admit_delete(
         .await
         .map_err(to_s3_error)?
     {
+        return Ok(());
+    }
+    meter.require_room(0).map_err(quota_error)
+}
+
+/// Like [`admit_delete`], for a batch of versions of one object. A retry may find the first ones deleted.
+pub(crate) async fn admit_batch(request: &S3Request, name: &ObjectName, deletes: &[ConditionalDelete]) -> S3Result<()> {
+    let Some(meter) = request.bucket_meter().filter(|meter| !meter.has_room(0)) else { return Ok(()) };
+    let path = ObjectPath::new(request.bucket(), name);
+    if request.objects().would_delete_any(path, deletes).await.map_err(to_s3_error)? {
         return Ok(());
     }
     meter.require_room(0).map_err(quota_error)

@@ -35,6 +35,26 @@ impl Fixture {
         Ok(deletions)
     }
 
+    /// Applies one batch of conditional deletes of the object `a`. Returns whether the condition of each has held.
+    async fn destroy_matching(&self, deletes: &[ConditionalDelete]) -> TestResult<Vec<bool>> {
+        let name = object_name("a");
+        let path = ObjectPath::new(&self.bucket, &name);
+        let results = self.objects.delete_versions_if(path, deletes).await?;
+        let mut outcomes = Vec::new();
+        for (ConditionalDelete { version, condition }, result) in deletes.iter().zip(results) {
+            let objects = self.objects.clone().with_invocation(version.invocation);
+            let result = match result {
+                Some(result) => result,
+                None => objects.delete_version(path, version.id, condition).await,
+            };
+            outcomes.push(match result {
+                Err(ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..)) => false,
+                result => result.map(|_| true)?,
+            });
+        }
+        Ok(outcomes)
+    }
+
     /// Returns a versioned bucket whose object `a` has `count` versions of `size` bytes, and their IDs from the oldest.
     fn with_versions(count: usize, size: usize) -> (Self, Vec<VersionId>) {
         let fixture = Self::versioned();
@@ -49,6 +69,104 @@ impl Fixture {
     fn stored_head(&self) -> quorate_protocol::version::Version {
         let address = manifest_address(ObjectPath::new(&self.bucket, &object_name("a")));
         poll_once(self.objects.read(address)).unwrap().versions.remove(0)
+    }
+}
+
+/// Returns a delete for each entry: the position of a version in `ids`, and the seed that the current one must have.
+fn conditional(ids: &[VersionId], entries: &[(usize, usize)], attempt: Attempt) -> Vec<ConditionalDelete> {
+    let request = Invocation::new("key", b"request", attempt);
+    let delete = |(position, &(index, seed)): (u8, &(usize, usize))| ConditionalDelete {
+        version: VersionDelete { id: ids[index], invocation: Some(request.scoped(&[position])) },
+        condition: ObjectCondition::ETag(seed.to_string()),
+    };
+    (0..).zip(entries).map(delete).collect()
+}
+
+proptest! {
+    #[test]
+    fn conditional_batch_has_the_results_of_single_deletes_in_order(
+        entries in prop::collection::vec((0..4_usize, 0..4_usize), 2..12),
+    ) {
+        let (fixture, ids) = Fixture::with_versions(4, 9);
+        let mut remaining = vec![0, 1, 2, 3];
+        let mut expected = Vec::new();
+        for (index, seed) in &entries {
+            let holds = remaining.last() == Some(seed);
+            remaining.retain(|other| !holds || other != index);
+            expected.push(holds);
+        }
+        let outcomes = poll_once(fixture.destroy_matching(&conditional(&ids, &entries, Attempt::First))).unwrap();
+        prop_assert_eq!(outcomes, expected);
+        prop_assert_eq!(fixture.ids(), remaining.iter().rev().map(|index| ids[*index]).collect::<Vec<_>>());
+    }
+}
+
+/// Each entry names the ETag of its own version. In the order from the oldest, only the last condition holds.
+#[test]
+fn conditional_batch_takes_few_round_trips_whether_its_conditions_hold_or_fail() {
+    for (is_newest_first, remaining) in [(true, 0), (false, REMOVALS_MAX - 1)] {
+        let (fixture, ids) = Fixture::with_versions(REMOVALS_MAX, 9);
+        let mut entries: Vec<_> = (0..REMOVALS_MAX).map(|index| (index, index)).collect();
+        if is_newest_first {
+            entries.reverse();
+        }
+        fixture.memory.set_disputed(false);
+        let deletes = conditional(&ids, &entries, Attempt::First);
+        let round_trips = fixture.linked_round_trips(fixture.destroy_matching(&deletes));
+        assert!(round_trips <= 24, "{round_trips}");
+        assert_eq!(fixture.ids().len(), remaining);
+    }
+}
+
+#[test]
+fn conditional_batch_spares_its_versions_if_a_put_comes_first() {
+    for requests in 0..=2 * REQUESTS_MAX {
+        let (fixture, ids) = Fixture::with_versions(3, 9);
+        let deletes = conditional(&ids, &[(0, 2), (1, 2)], Attempt::First);
+        let mut batch = Box::pin(fixture.destroy_matching(&deletes));
+        fixture.memory.stall_after(Some(requests));
+        let early = batch.as_mut().now_or_never();
+        fixture.memory.stall_after(None);
+        let was_first = fixture.ids().len() == 1;
+        fixture.other_node().add(9, 7);
+        assert_eq!(early.unwrap_or_else(|| poll_once(batch)).unwrap(), [was_first; 2], "{requests}");
+        assert_eq!(fixture.ids().len(), if was_first { 2 } else { 4 }, "{requests}");
+    }
+}
+
+/// The first entry fails. Its condition would hold once the others are applied.
+#[test]
+fn attempts_of_a_conditional_batch_apply_it_once_whichever_way_each_takes() {
+    for [is_earlier_old, is_later_old] in [[false, false], [false, true], [true, false], [true, true]] {
+        for (earlier, later) in [(Attempt::First, Attempt::Repeat), (Attempt::Repeat, Attempt::First)] {
+            let (fixture, ids) = Fixture::with_versions(4, 9);
+            let run = |attempt, has_old_formats| {
+                fixture.memory.set_old_formats(has_old_formats);
+                poll_once(fixture.destroy_matching(&conditional(&ids, &[(0, 1), (3, 3), (2, 2)], attempt)))
+            };
+            assert_eq!(run(earlier, is_earlier_old).unwrap(), [false, true, true]);
+            let outcomes = run(later, is_later_old);
+            // A first attempt that fails a condition leaves no receipt, so its repeat may evaluate that again.
+            if earlier == Attempt::First && is_earlier_old {
+                assert_eq!(outcomes.unwrap(), [true; 3]);
+                assert_eq!(fixture.ids(), [ids[1]]);
+                continue;
+            }
+            assert!(later == Attempt::First || outcomes.unwrap() == [false, true, true]);
+            assert_eq!(fixture.ids(), [ids[1], ids[0]], "{is_earlier_old} {is_later_old} {earlier:?}");
+        }
+    }
+}
+
+#[test]
+fn batch_would_free_space_if_any_entry_can_be_applied() {
+    let (fixture, ids) = Fixture::with_versions(3, 9);
+    poll_once(fixture.destroy(ids[0])).unwrap();
+    let name = object_name("a");
+    let path = ObjectPath::new(&fixture.bucket, &name);
+    for (entries, expected) in [([(0, 2), (1, 2)], true), ([(0, 2), (1, 1)], false)] {
+        let deletes = conditional(&ids, &entries, Attempt::Repeat);
+        assert_eq!(poll_once(fixture.objects.would_delete_any(path, &deletes)).unwrap(), expected);
     }
 }
 

@@ -37,6 +37,12 @@ pub struct VersionDelete {
     pub invocation: Option<Invocation>,
 }
 
+/// Returns the invocation with which a batch of these versions writes the head.
+pub(super) fn batch_invocation(deletes: &[VersionDelete]) -> Option<Invocation> {
+    let scope: Vec<_> = deletes.iter().flat_map(|delete| delete.id.0.to_be_bytes()).collect();
+    Some(deletes.first()?.invocation?.scoped(&scope))
+}
+
 impl<I: RegisterStore> ObjectStore<I> {
     /// Destroys one version or marker, if `condition` holds for the current version. If it was the current one, the
     /// next older takes its place. This works on a full disk.
@@ -69,8 +75,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         deletes: &[VersionDelete],
     ) -> Result<Vec<Option<Deletion>>, StoreError<I>> {
         let ids: Vec<_> = deletes.iter().map(|delete| delete.id).collect();
-        let scope: Vec<_> = ids.iter().flat_map(|id| id.0.to_be_bytes()).collect();
-        let invocation = deletes.first().and_then(|first| first.invocation).map(|first| first.scoped(&scope));
+        let invocation = batch_invocation(deletes);
         let batch = self.clone().with_invocation(invocation);
         let mut deletions: Vec<_> = match batch.delete_batch(path, &ids, None, |_| Ok(())).await? {
             Some(deletions) => deletions.into_iter().map(Some).collect(),
@@ -92,7 +97,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Keeps the other attempts of a delete from applying. Returns whether one has been applied.
-    async fn resolve_delete(
+    pub(super) async fn resolve_delete(
         &self,
         path: ObjectPath<'_>,
         invocation: Option<Invocation>,
@@ -102,7 +107,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Returns [`Deletion::Absent`] for each version that does not exist, so that a retry passes those at once.
-    async fn skip_absent(
+    pub(super) async fn skip_absent(
         &self,
         path: ObjectPath<'_>,
         ids: &[VersionId],

@@ -29,6 +29,7 @@
 //!   request, a retry may return no ID, or one that no version has.
 //! - If a head is lost, its rows are not listed until the name is written again. Backups report them as missing.
 
+pub(super) mod conditional_delete;
 pub(super) mod delete;
 pub(super) mod enabling;
 pub(super) mod expiry;
