@@ -4,7 +4,12 @@
 //! gets status 200 early, then white space, and then its result or an `Error` document. The SDKs expect both.
 //! Such a response begins only once the operation has supplied its [`EarlyHeaders`], which name the versions.
 //!
-//! `DeleteObjects` is kept alive in the same way.
+//! `DeleteObjects` and `CompleteMultipartUpload` are kept alive in the same way.
+//!
+//! # Limitations
+//!
+//! - A completion in a versioned bucket responds only at its end, because its commit chooses the version ID.
+//! - So does `DeleteBucket`. Its response has no body, so the SDKs would take a late error for a success.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,12 +27,25 @@ use tokio::time::{sleep, timeout};
 use crate::response;
 use crate::xml::DECLARATION;
 
-/// The time within which a failure still gets its own status. It is a third of the usual shortest read timeout.
-const STATUS_DELAY: Duration = Duration::from_secs(10);
-/// The time after which a copy prepares its early headers. That takes several round trips, and should end within
-/// [`STATUS_DELAY`].
-pub(super) const PREPARE_DELAY: Duration = Duration::from_secs(3);
-const SPACE_INTERVAL: Duration = Duration::from_secs(2);
+/// The times at which a slow operation is kept alive.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct KeepAliveTimes {
+    /// The time after which a copy or a completion prepares its early headers. That takes several round trips, and
+    /// should end within `status_delay`.
+    pub(super) prepare_delay: Duration,
+    /// The time within which a failure still gets its own status.
+    pub(super) status_delay: Duration,
+    pub(super) space_interval: Duration,
+}
+
+impl KeepAliveTimes {
+    /// The times of a node. The status is sent after a third of the usual shortest read timeout.
+    pub(super) const DEFAULT: Self = Self {
+        prepare_delay: Duration::from_secs(3),
+        status_delay: Duration::from_secs(10),
+        space_interval: Duration::from_secs(2),
+    };
+}
 
 /// The headers that an operation's response will have if it succeeds. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -53,9 +71,13 @@ impl EarlyHeaders {
 
 /// Returns the response of `operation`, or an early one if that takes long. The early response has the `early` headers,
 /// and passes on only the XML body. Dropping it cancels the operation.
-pub(super) async fn respond(mut operation: BoxFuture<'static, Response>, early: EarlyHeaders) -> Response {
+pub(super) async fn respond(
+    mut operation: BoxFuture<'static, Response>,
+    early: EarlyHeaders,
+    times: KeepAliveTimes,
+) -> Response {
     let headers = async {
-        sleep(STATUS_DELAY).await;
+        sleep(times.status_delay).await;
         early.0.headers.wait().await.clone()
     };
     let headers = tokio::select! {
@@ -64,9 +86,9 @@ pub(super) async fn respond(mut operation: BoxFuture<'static, Response>, early: 
         headers = headers => headers,
     };
     early.0.are_sent.store(true, Ordering::Relaxed);
-    let rest = stream::unfold(Some(operation), |operation| async {
+    let rest = stream::unfold(Some(operation), move |operation| async move {
         let mut operation = operation?;
-        Some(match timeout(SPACE_INTERVAL, &mut operation).await {
+        Some(match timeout(times.space_interval, &mut operation).await {
             Ok(response) => (root_element(response).await, None),
             Err(_) => (Ok(Bytes::from_static(b" ")), Some(operation)),
         })

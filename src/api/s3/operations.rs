@@ -260,7 +260,7 @@ impl Operation {
 
     /// Returns whether a slow request is [kept alive](crate::keep_alive).
     pub(super) fn may_respond_early(&self) -> bool {
-        self.is_copy() || self.name == "DeleteObjects"
+        self.is_copy() || matches!(self.name, "DeleteObjects" | "CompleteMultipartUpload")
     }
 }
 

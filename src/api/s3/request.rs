@@ -49,7 +49,7 @@ pub(super) struct S3Request {
     pub(super) trailers: Option<Trailers>,
     /// The decoded body. The mutex lets a handler take it while borrowing the other fields.
     pub(super) body: Mutex<Option<BodyStream>>,
-    /// The headers with which the response to a slow copy begins.
+    /// The headers with which the response to a slow operation begins.
     pub(super) early_headers: EarlyHeaders,
 }
 

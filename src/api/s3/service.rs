@@ -141,7 +141,7 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     };
     let finish = if is_metered_write { Either::Left(FinishOnDrop::new(finish)) } else { Either::Right(finish) };
     let mut response = match early_headers {
-        Some(early_headers) => keep_alive::respond(Box::pin(finish), early_headers).await,
+        Some(early_headers) => keep_alive::respond(Box::pin(finish), early_headers, service.shared.keep_alive).await,
         None => finish.await,
     };
     if let Some(cors) = context.cors {

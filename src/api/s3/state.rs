@@ -15,6 +15,7 @@ use quorate_protocol::types::{Address, TableOwner};
 use tokio::sync::watch;
 
 use crate::buckets::BucketConfigCache;
+use crate::keep_alive::KeepAliveTimes;
 use crate::stats::ObjectStats;
 use crate::transfer::budget::{BufferUse, TransferBudget};
 
@@ -25,6 +26,7 @@ pub struct S3Shared {
     shards: Arc<ShardClient>,
     pub(crate) config: Option<S3Config>,
     pub(crate) transfers: TransferBudget,
+    pub(crate) keep_alive: KeepAliveTimes,
     pub(crate) received_bytes: AtomicU64,
     pub(crate) sent_bytes: AtomicU64,
     /// The other counters, which change too rarely for their lock to matter.
@@ -45,6 +47,7 @@ impl S3Shared {
             verifier: Verifier::new(backend.clone()),
             backend,
             config,
+            keep_alive: KeepAliveTimes::DEFAULT,
             received_bytes: AtomicU64::default(),
             sent_bytes: AtomicU64::default(),
             stats: Mutex::default(),

@@ -5,16 +5,18 @@
 
 use std::io;
 
+use axum::http::HeaderMap;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::checksum_combine;
 use quorate_model::objects::{
     ChecksumMode, ChecksumType, EarlierAttempt, ListedPart, ObjectDigest, ObjectError, ObjectInfo, PartSelection,
-    VersionId,
+    VersionId, Versioning,
 };
 
 use super::{find_upload, parse_id, part_number, requested_id};
+use crate::buckets::versioning;
 use crate::checksum::{
     ALGORITHMS, BodyHasher, CRC_ALGORITHMS, Checksum, ExpectedChecksums, TYPE_HEADER, checksum_header, multipart_etag,
     parse_type, type_name,
@@ -37,7 +39,30 @@ pub(crate) async fn complete(request: &S3Request) -> S3Result<Response> {
     let mut expected = request.checksums();
     let object_checksum = expected.take_header();
     let document = request.read_document(&expected).await?;
-    let parts = XmlElement::parse(&document, "CompleteMultipartUpload")?.fields(|upload| Ok(upload.all("Part")))?;
+    let mut completion = Box::pin(complete_upload(request, &document, object_checksum));
+    tokio::select! {
+        biased;
+        response = &mut completion => return response,
+        () = allow_early_response(request) => {}
+    }
+    completion.await
+}
+
+/// Lets a slow completion be [kept alive](crate::keep_alive), if its response is known to need no version ID.
+async fn allow_early_response(request: &S3Request) {
+    tokio::time::sleep(request.shared.keep_alive.prepare_delay).await;
+    if matches!(versioning::read(request).await, Ok(Versioning::Disabled)) {
+        request.early_headers.set(HeaderMap::new());
+    }
+}
+
+/// Completes the upload with the parts that `document` lists. `object_checksum` is an algorithm and a value.
+async fn complete_upload(
+    request: &S3Request,
+    document: &[u8],
+    object_checksum: Option<(&'static str, String)>,
+) -> S3Result<Response> {
+    let parts = XmlElement::parse(document, "CompleteMultipartUpload")?.fields(|upload| Ok(upload.all("Part")))?;
     let (selected, declared): (Vec<_>, Vec<_>) = parts.into_iter().map(parse_part).collect::<S3Result<_>>()?;
     if selected.is_empty() {
         return Err(malformed("the request lists no Part"));

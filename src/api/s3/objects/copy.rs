@@ -17,7 +17,6 @@ use crate::buckets::{acl, versioning};
 use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
 use crate::encryption;
 use crate::error::{S3Error, S3Result, invalid_argument, no_such_key, s3_error, to_s3_error};
-use crate::keep_alive::PREPARE_DELAY;
 use crate::query::url_decode;
 use crate::request::{S3Request, header_text};
 use crate::response::set_header;
@@ -78,7 +77,7 @@ pub(crate) fn version_headers(added: Option<VersionId>, source: Option<VersionId
 
 /// Copies an object by streaming its bytes through this node. The copy shares no chunks with the source.
 pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
-    let is_slow = tokio::time::sleep(PREPARE_DELAY);
+    let is_slow = tokio::time::sleep(request.shared.keep_alive.prepare_delay);
     let target = request.path();
     let names = CopySource::parse(&request.headers)?;
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");

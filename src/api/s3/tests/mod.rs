@@ -2,6 +2,7 @@
 
 mod empty_values;
 mod meaning;
+mod slow_requests;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -11,13 +12,14 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::BoxFuture;
 use quorate_config::ByteSize;
 use quorate_config::memory_plan::BufferKind;
 use quorate_config::server::{ListenerTls, S3Config};
-use quorate_frontend::HttpPeer;
 use quorate_frontend::audit::AuditOutcome;
 use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN, authorize_v4, sign_v4, wall_clock};
 use quorate_frontend::sigv4::{ALGORITHM, format_date};
+use quorate_frontend::{HttpPeer, Router};
 use quorate_model::json::format_time;
 use quorate_model::objects::{BucketName, ObjectStore};
 use quorate_protocol::types::WallTime;
@@ -46,6 +48,10 @@ pub(crate) async fn send_with_headers(
     body: &str,
     headers: &[(&str, &str)],
 ) -> Response<String> {
+    route(s3, signed_request(s3, method, target, body, headers)).await
+}
+
+fn signed_request(s3: &S3Shared, method: &str, target: &str, body: &str, headers: &[(&str, &str)]) -> Request<String> {
     let date = format_date(to_system_time(s3.backend.now()));
     let credential = format!("{TOKEN}/{}/any/s3/aws4_request", &date[..8]);
     let defaults = [("host", "localhost"), ("x-amz-content-sha256", "UNSIGNED-PAYLOAD"), ("x-amz-date", &date)];
@@ -59,7 +65,7 @@ pub(crate) async fn send_with_headers(
         authorize_v4(SECRET, &credential, &format!("{method}\n{path}\n{query}"), &headers, "UNSIGNED-PAYLOAD");
     headers.push(("authorization", &authorization));
     let request = headers.iter().fold(Request::builder(), |request, (name, value)| request.header(*name, *value));
-    route(s3, request.method(method).uri(target).body(body.to_owned()).unwrap()).await
+    request.method(method).uri(target).body(body.to_owned()).unwrap()
 }
 
 /// Returns a signed form that uploads `hello` to the bucket `photos`. Its policy allows any value in `fields`.
@@ -92,13 +98,21 @@ fn element<'a>(response: &'a Response<String>, name: &str) -> &'a str {
     rest.split('<').next().unwrap()
 }
 
-/// Adds the host and the length to a request, and returns its response.
-pub(crate) async fn route(s3: &Arc<S3Shared>, mut request: Request<String>) -> Response<String> {
+/// Returns the whole response to a request.
+pub(crate) async fn route(s3: &Arc<S3Shared>, request: Request<String>) -> Response<String> {
+    read_body(start(s3.router(Box::new(|| true)), request).await).await
+}
+
+/// Adds the host and the length to a request, and returns the future of its response.
+fn start(router: Arc<dyn Router>, mut request: Request<String>) -> BoxFuture<'static, Response<Body>> {
     let length = request.body().len();
     request.headers_mut().insert("host", "localhost".parse().unwrap());
     request.headers_mut().insert("content-length", length.into());
-    let peer = HttpPeer::from_ip(Ipv4Addr::LOCALHOST.into());
-    let (parts, body) = s3.router(Box::new(|| true)).route(peer, request.map(Body::from)).await.into_parts();
+    router.route(HttpPeer::from_ip(Ipv4Addr::LOCALHOST.into()), request.map(Body::from))
+}
+
+async fn read_body(response: Response<Body>) -> Response<String> {
+    let (parts, body) = response.into_parts();
     Response::from_parts(parts, String::from_utf8(to_bytes(body, usize::MAX).await.unwrap().into()).unwrap())
 }
 
