@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use axum::http::Response;
+use futures_util::FutureExt as _;
 use quorate_frontend::fake_node::{FakeBackend, ScriptedReply};
 use quorate_protocol::wire::FailureCode;
 
 use super::{element, open, read_body, send, signed_request, start};
 use crate::S3Shared;
 use crate::keep_alive::KeepAliveTimes;
+use crate::transfer::budget::BufferUse;
 use crate::xml::DECLARATION;
 
 const TICK: Duration = Duration::from_millis(1);
@@ -82,4 +84,30 @@ async fn slow_completion_responds_early_unless_it_must_name_a_version() {
         assert_eq!(element(&read_body(response).await, "Key"), "cat");
         assert_eq!(send(&s3, "GET", "/photos/cat", "").await.body(), "bytes");
     }
+}
+
+/// Regression test: uploads took their request slots first, so a node that only lacked memory refused reads.
+#[tokio::test]
+async fn uploads_that_wait_for_memory_hold_no_request_slot() {
+    const UPLOADS: usize = 512;
+    let (node, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    let client = node.last_client();
+    let mut charges = Vec::new();
+    for bytes in [128 << 10, 512, 1] {
+        charges.extend(std::iter::from_fn(|| s3.transfers.try_reserve(&client, bytes, BufferUse::Body)));
+    }
+    let router = s3.router(Box::new(|| true));
+    let submitted = node.submitted();
+    // They are more than the slots of a client. Each is polled once, so it keeps whatever it has taken.
+    let mut uploads = Vec::new();
+    for _ in 0..UPLOADS {
+        let mut upload = start(router.clone(), signed_request(&s3, "PUT", "/photos/cat", "x", &[]));
+        assert!(upload.as_mut().now_or_never().is_none());
+        uploads.push(upload);
+    }
+    assert_eq!(node.submitted(), submitted, "no upload has got memory");
+    assert_eq!(start(router, signed_request(&s3, "HEAD", "/photos", "", &[])).await.status(), 200);
+    drop(charges);
+    assert_eq!(uploads.pop().unwrap().await.status(), 200);
 }
