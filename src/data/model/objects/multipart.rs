@@ -169,11 +169,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Sends the bytes of an attempt that was started before any of them were read.
-    pub(super) async fn send_part_bytes<'a>(
-        &'a self,
+    pub(super) async fn send_part_bytes(
+        &self,
         attempt: &mut PartAttempt,
         source: impl ByteSource,
-    ) -> Result<SentPart<'a, I>, StoreError<I>> {
+    ) -> Result<SentPart<'_, I>, StoreError<I>> {
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
         self.write_extent(first, chunks, &mut attempt.lease, &unfinished_part).await
