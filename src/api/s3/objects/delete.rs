@@ -158,7 +158,10 @@ impl BulkDelete<'_> {
 
     /// Returns the version that an entry names, if a batch may delete it.
     fn batched_id(&self, entry: &NumberedTarget) -> Option<VersionId> {
-        entry.target.version.filter(|_| self.versioning == Versioning::Enabled)
+        match self.versioning {
+            Versioning::Enabled => entry.target.version,
+            Versioning::Disabled => None,
+        }
     }
 
     fn batched(&self, entry: &NumberedTarget) -> Option<ConditionalDelete> {
