@@ -245,12 +245,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         let mut result = Ok(());
         for (mut attempt, &(_, size)) in attempts.into_iter().zip(parts) {
             let sent = {
-                let mut send = Box::pin(self.send_part_bytes(&mut attempt, source.take(size)));
+                let mut sending = Box::pin(self.send_part_bytes(&mut attempt, source.take(size)));
                 loop {
                     tokio::select! {
                         biased;
                         Some(finished) = finishing.next() => result = result.and(finished.map(drop)),
-                        sent = &mut send => break sent,
+                        sent = &mut sending => break sent,
                     }
                 }
             };

@@ -334,8 +334,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             for (sort, unchanged) in batch {
                 deletes.push(self.write_if(with_sort_key(&first, sort.clone())?, *unchanged, Change::Delete));
             }
-            let deleted = try_join_all(deletes).await?;
-            if deleted.into_iter().filter_map(Result::err).any(|current| !current.versions.is_empty()) {
+            let results = try_join_all(deletes).await?;
+            if results.into_iter().filter_map(Result::err).any(|current| !current.versions.is_empty()) {
                 return Err(ObjectError::BucketNotEmpty(bucket.clone()));
             }
         }
