@@ -4,8 +4,8 @@
 //! sees only their single steps, whose refusal would waste the earlier ones. Without this queue, every connection would
 //! run its request at once, and all would slow down until their clients gave up.
 //!
-//! Each client has a number of *request slots*. Further requests wait in order of arrival, for at most half of their
-//! time limit, so a burst is not rejected. Once a request has waited for [`WaitLimits::overload`], the client sends
+//! Each client has a number of *request slots*. Further requests wait in order of arrival, for a time that their API
+//! chooses, so a burst is not rejected. Once a request has waited for [`WaitLimits::overload`], the client sends
 //! more than the node can serve. Its new requests then wait only briefly, until its queue is empty. Like the fair
 //! queue, this follows CoDel as adapted to servers (Maurer, "Fail at Scale").
 //!
@@ -88,7 +88,7 @@ impl RequestQueue {
         Self { backend, clients: ClientUsage::default(), limits: WAIT_LIMITS }
     }
 
-    /// Runs the `operation` of a request once `client` has a free slot. It waits for at most half of `time_limit`.
+    /// Runs the `operation` of a request once `client` has a free slot. It waits for at most `wait_max`.
     ///
     /// If the operation reads a body from `sender`, it gives up its slot rather than wait for that.
     ///
@@ -98,7 +98,7 @@ impl RequestQueue {
         &self,
         client: &ClientIdentity,
         sender: Option<&HttpPeer>,
-        time_limit: Duration,
+        wait_max: Duration,
         mut operation: Pin<&mut F>,
     ) -> Result<F::Output, Failure> {
         let slots = self.clients.get_or_create(client);
@@ -106,7 +106,7 @@ impl RequestQueue {
             slots.is_overloaded.store(false, Ordering::Relaxed);
             slot
         } else {
-            Box::pin(self.wait(&slots, time_limit / 2)).await.ok_or_else(|| self.reject(client))?
+            Box::pin(self.wait(&slots, wait_max)).await.ok_or_else(|| self.reject(client))?
         };
         let slow_body = OptionFuture::from(sender.map(|sender| sender.activity.slow_body()));
         tokio::select! {
@@ -194,14 +194,14 @@ mod tests {
         }
 
         /// Sends a request, and polls it once.
-        fn send(&self, client: ClientIdentity, time_limit: Duration) -> Request<'_> {
+        fn send(&self, client: ClientIdentity, wait_max: Duration) -> Request<'_> {
             let operation = async {
                 self.started.send_modify(|count| *count += 1);
                 self.may_finish.subscribe().wait_for(|may_finish| *may_finish).await.unwrap();
             };
             let request = async move {
                 self.queue
-                    .run(&client, Some(&self.peer), time_limit, pin!(operation))
+                    .run(&client, Some(&self.peer), wait_max, pin!(operation))
                     .await
                     .map_err(|failure| failure.code)
             };
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_of_a_burst_waits_for_half_of_its_time_limit() {
+    async fn request_of_a_burst_is_rejected_after_its_longest_wait() {
         let fixture =
             Fixture::new(WaitLimits { overload: Duration::from_millis(1), when_overloaded: NEVER, slot: NEVER });
         let _running = fixture.send_many(SHARD_SLOTS);

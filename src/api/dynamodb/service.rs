@@ -38,6 +38,9 @@ const SMALL_BODY_BYTES: usize = 64 << 10;
 const INLINE_BODY_BYTES: usize = 512 << 10;
 /// The further time after which an operation is abandoned. Normally it ends by itself, and knows whether it wrote.
 const TIMEOUT_SLACK: Duration = Duration::from_secs(2);
+/// The longest wait for a request slot. Applications give DynamoDB timeouts of a few seconds, and their SDKs retry a
+/// `ThrottlingException` with backoff, whereas a timeout leaves the outcome unknown and costs a new connection.
+const SLOT_WAIT_MAX: Duration = Duration::from_secs(1);
 const JSON: &str = "application/x-amz-json-1.0";
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 const CRC32: HeaderName = HeaderName::from_static("x-amz-crc32");
@@ -224,7 +227,7 @@ impl DynamoDbService {
             is_denied: AtomicBool::new(false),
         };
         let reply = pin!(self.run(&client, requester, body, memory));
-        Ok(self.queue.run(&client, None, REQUEST_TIMEOUT, reply).await?)
+        Ok(self.queue.run(&client, None, SLOT_WAIT_MAX, reply).await?)
     }
 
     /// Decodes the body of a request, and runs its operation.

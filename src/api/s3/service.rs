@@ -280,7 +280,7 @@ impl S3Service {
         // A request that waits for memory takes no slot, so that those without a body can still run.
         let client = request.caller.identity();
         let running = pin!(request.caller.run(request));
-        let response = self.queue.run(&client, Some(peer), NodeItemStore::DEFAULT_TIMEOUT, running).await;
+        let response = self.queue.run(&client, Some(peer), NodeItemStore::DEFAULT_TIMEOUT / 2, running).await;
         let response = response.map_err(quota_error)??;
         transfer::charge_response(request, &operation.method, charge, response).await
     }

@@ -74,7 +74,7 @@ pub(super) async fn read(state: &AppState, parts: &Parts, address: Address) -> R
     let client = client_identity(parts)?;
     let store = state.store(client, timeout).with_shared_timeout();
     let get = pin!(store.get(GetRequest { address, consistency: Consistency::strict(0) }));
-    let item = state.register_queue.run(client, None, timeout, get).await??;
+    let item = state.register_queue.run(client, None, timeout / 2, get).await??;
     // A 404 takes precedence over the preconditions (RFC 9110, section 13.2.1).
     if !item.versions.is_empty() {
         if !preconditions.if_match_holds(&item) {
@@ -159,7 +159,7 @@ async fn apply(
     if matches!(supplied_id(&parts.headers), Ok(Some((_, Attempt::Repeat)))) {
         return write.await;
     }
-    let result = state.register_queue.run(client, None, timeout, write).await;
+    let result = state.register_queue.run(client, None, timeout / 2, write).await;
     result.map_err(|failure| ApiError::from_write_error(WriteError::NotApplied(failure)))?
 }
 
