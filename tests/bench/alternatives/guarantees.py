@@ -37,7 +37,7 @@ ADDRESS_FIELDS = (slice(12, 16), slice(16, 20))
 def verify_guarantees(store: ObjectStore, credentials: dict[str, str]) -> None:
     """Raises an error unless the store, which must be otherwise idle, behaves as stated."""
     with contextlib.closing(S3Client(store, credentials)) as client:
-        client.put(BUCKET)
+        client.create_bucket(BUCKET)
         verify_copies(store, client)
         verify_encryption(store, client)
         verify_fsync(store, client)

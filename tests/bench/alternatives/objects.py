@@ -90,6 +90,7 @@ class LoadDriver:
         self.credentials = credentials
         # Garage stores equal blocks once, so each round needs other bytes.
         self.seeds = itertools.count(1)
+        self.buckets: set[str] = set()
 
     def measure(self, row: Row) -> Round:
         measure = self.measure_copies if row.operation == "copy" else self.run_generator
@@ -104,10 +105,17 @@ class LoadDriver:
     def run_generator(self, row: Row, seed: int) -> Round:
         if row.operation == "new":
             # In a used bucket, the generator would first read all objects of the earlier rounds.
-            options = [f"--table=new-{seed}", "--mix=insert", "--keys=4"]
+            bucket = f"new-{seed}"
+            options = ["--mix=insert", "--keys=4"]
         else:
             keys = 4 if row.kib > 1024 else 256
-            options = [f"--table=objects-{row.kib}", f"--mix={row.operation}", f"--keys={keys}"]
+            bucket = f"objects-{row.kib}"
+            options = [f"--mix={row.operation}", f"--keys={keys}"]
+        if bucket not in self.buckets:
+            with contextlib.closing(S3Client(self.store, self.credentials)) as client:
+                client.create_bucket(f"/{bucket}")
+            self.buckets.add(bucket)
+        options += [f"--table={bucket}", "--use-existing"]
         options += [f"--endpoint={','.join(self.store.s3_endpoints)}", f"--seed={seed}"]
         options += [f"--ca={self.store.ca}"] if self.store.ca else []
         options += [f"--value-size={row.kib << 10}", f"--in-flight={row.in_flight}"]
@@ -138,7 +146,7 @@ class LoadDriver:
         body = os.urandom(row.kib << 10)
         latencies: list[float] = []
         with contextlib.closing(S3Client(self.store, self.credentials)) as client:
-            client.put(bucket)
+            client.create_bucket(bucket)
             client.put(f"{bucket}/source", body)
             time.sleep(SETTLE_SECONDS)
             before = self.store.counters()["cpu"]
