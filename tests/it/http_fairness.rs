@@ -4,13 +4,16 @@
 use std::io::ErrorKind::WouldBlock;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use quorate_bench::cluster::PortBlock;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::support::flood::Flood;
-use crate::support::{ClusterOptions, Process, Signal, TOKEN, TestCluster, item_path, path_string, shell};
+use crate::support::s3::S3Client;
+use crate::support::{
+    ClusterOptions, HttpClient, HttpResponse, Process, Signal, TOKEN, TestCluster, item_path, path_string, shell,
+};
 use crate::{wait_for, wait_for_within};
 
 /// The connection limit of the listeners, which would otherwise depend on the machine's memory.
@@ -209,6 +212,48 @@ fn stalled_uploads_do_not_block_other_writes() {
     wait_for("the HTTP API accepts large values again", || {
         put_with_timeout(address, &item_path("flood", "large"), &vec![7; BYTES])
     });
+}
+
+/// Regression test: each connection beyond the limit evicted a busy one, whose request was then lost.
+#[test]
+#[ignore = "system"]
+fn every_api_refuses_a_connection_beyond_those_in_use() {
+    /// Seven eighths of the lowest limit.
+    const QUOTA: usize = 56;
+
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    cluster.enable_dynamodb();
+    let s3_address = cluster.s3_address(0);
+    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", s3_address.to_string());
+    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.nodes[0].set_env("QUORATE_HTTP_CONNECTIONS_MAX", "64");
+    cluster.launch();
+    let dynamodb = cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
+    let s3 = S3Client {
+        http: HttpClient::new(s3_address),
+        key_id: dynamodb.key_id.clone(),
+        secret: dynamodb.secret.clone(),
+    };
+
+    let check = |address: SocketAddr, refusal: u16, request: &dyn Fn(&HttpClient) -> HttpResponse| {
+        let busy: Vec<_> = (0..QUOTA).map(|_| HttpClient::new(address)).collect();
+        let refused = wait_for("a further connection is refused", || {
+            busy.iter().try_for_each(|client| request(client).check_status(200))?;
+            let response = request(&HttpClient::new(address));
+            response.check_status(refusal).map(|()| response)
+        });
+        assert_eq!(refused.headers["connection"], "close");
+        assert!(refused.text().contains("http.connections_max"), "{refused}");
+        for client in &busy {
+            request(client).expect(200);
+        }
+    };
+    check(cluster.ports.http(0), 429, &|client| client.clone().with_token(Some(TOKEN)).get("/v1/range/t/k"));
+    check(s3_address, 503, &|client| client.get(&s3.presign("GET", "/", None)));
+    let address = dynamodb.http.address;
+    let headers = dynamodb.sign("DescribeLimits", b"{}", SystemTime::now());
+    let headers = headers.each_ref().map(|(name, value)| (*name, value.as_str()));
+    check(address, 400, &|client| client.request("POST", "/", &headers, b"{}"));
 }
 
 /// Calls `action` on each of `size` connections once per `pause`. `action` returns whether it received a response.

@@ -10,10 +10,15 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use quorate_pki::Role;
+use quorate_protocol::wire::Failure;
 
 use crate::listener::activity::ConnectionActivity;
+
+/// The retry delay that the client of a refused connection is given.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The remote end of a connection.
 #[derive(Debug, Clone)]
@@ -35,6 +40,20 @@ impl HttpPeer {
     pub fn set_authenticated(&self, principal: &Role) {
         self.activity.set_authenticated(principal);
         crate::request_record::update(|record| record.client = ClientIdentity::Principal(principal.clone()));
+    }
+
+    /// Checks that the principal of an authenticated request for data may keep this connection.
+    ///
+    /// # Errors
+    /// Fails with `Overloaded` if the connection is new, and its principal keeps the listener full. The response then
+    /// closes the connection.
+    pub fn admit_connection(&self) -> Result<(), Failure> {
+        if self.activity.admit() {
+            return Ok(());
+        }
+        let text = "node overloaded: nearly all connections that http.connections_max allows are in use, so the \
+            request was not started; retry with backoff, or open fewer connections";
+        Err(Failure::overloaded(text, RETRY_AFTER))
     }
 
     /// Returns whether an endless response has to end, because the node is draining or shutting down, or because the

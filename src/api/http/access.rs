@@ -93,6 +93,9 @@ pub(crate) fn authorize(state: &AppState, route: Route, parts: &mut Parts) -> Re
         (AccessRule::Table | AccessRule::TableAdmin, _) => true,
     };
     let client = ClientIdentity::Principal(authenticate(state, parts)?);
+    if rule != AccessRule::Monitoring {
+        parts.extensions.get::<HttpPeer>().ok_or_else(missing_identity)?.admit_connection()?;
+    }
     let level = match (&parts.method, rule) {
         (&Method::GET | &Method::HEAD, _) => AccessLevel::Read,
         (_, AccessRule::TableAdmin) => AccessLevel::Admin,

@@ -5,8 +5,8 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ use quorate_pki::Role;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::connection_limit::ConnectionLimit;
+use super::connection_quota::IN_USE_PERIOD;
 use crate::request_record::{Outcome, RequestRecorder};
 
 /// The classes of connections that eviction distinguishes.
@@ -38,9 +40,10 @@ pub(crate) enum ConnectionClass {
 /// The activity state of one HTTP connection, which the listener uses to choose idle connections to evict.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionActivity {
-    /// The logical time of the last read or write. It comes from the listener's counter `clock`, so there are no ties.
+    /// The time of the last read or write, as a [`timestamp`].
     last_active: AtomicU64,
-    clock: Arc<AtomicU64>,
+    /// Whether the connection has passed the listener's [quota](super::connection_quota).
+    is_admitted: AtomicBool,
     /// Whether the node is processing a request of this connection.
     is_busy: AtomicBool,
     /// Whether the connection has delivered the headers of at least one request.
@@ -66,8 +69,8 @@ pub(crate) struct ConnectionActivity {
     is_shutting_down: AtomicBool,
     /// Notified when the connection is evicted.
     evicted: Notify,
-    /// Notified when the connection becomes idle.
-    changed: Arc<Notify>,
+    /// The limit of the connection's listener. A connection that a test has made up has none.
+    limit: Option<ConnectionLimit>,
 }
 
 /// The value of `header_bytes` once the request headers are complete and further bytes belong to the body.
@@ -78,15 +81,21 @@ const UNTRACKED_BYTES_MAX: u64 = 16 * 1024;
 const BODY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
+/// Returns `time` in nanoseconds since the first call, so that it fits an atomic.
+fn timestamp(time: Instant) -> u64 {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    u64::try_from(time.saturating_duration_since(*START).as_nanos()).unwrap_or(u64::MAX)
+}
+
 impl ConnectionActivity {
-    /// Creates the state of a new connection. `changed` is notified whenever the connection becomes idle.
-    pub(crate) fn new(clock: Arc<AtomicU64>, changed: Arc<Notify>) -> Self {
-        let activity = Self { clock, changed, ..Self::default() };
+    /// Creates the state of a new connection under `limit`.
+    pub(crate) fn new(limit: ConnectionLimit) -> Self {
+        let activity = Self { limit: Some(limit), ..Self::default() };
         activity.touch();
         activity
     }
 
-    /// Returns the connection's class and the logical time of its last I/O, or `None` while the node is processing an
+    /// Returns the connection's class and the time of its last I/O, or `None` while the node is processing an
     /// authenticated request, which is never interrupted.
     pub(crate) fn eviction_state(&self) -> Option<(ConnectionClass, u64)> {
         let is_set = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
@@ -112,7 +121,29 @@ impl ConnectionActivity {
 
     /// Returns a hash of the principal of the latest request, if that had valid credentials.
     pub(crate) fn principal(&self) -> Option<u64> {
-        self.is_authenticated().then(|| self.principal.load(Ordering::Relaxed))
+        self.is_authenticated().then(|| self.latest_principal())
+    }
+
+    /// Returns a hash of the principal of the latest request that had valid credentials.
+    pub(super) fn latest_principal(&self) -> u64 {
+        self.principal.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the connection may stay, once its request is authenticated. Otherwise marks it for closing.
+    pub(crate) fn admit(&self) -> bool {
+        let is_admitted = self.is_admitted.load(Ordering::Relaxed)
+            || self.limit.as_ref().is_none_or(|limit| limit.admit(self.latest_principal()));
+        self.is_admitted.store(is_admitted, Ordering::Relaxed);
+        if !is_admitted {
+            self.set_close_after_response();
+        }
+        is_admitted
+    }
+
+    /// Returns whether the connection was admitted, and has a request in process or has had recent I/O.
+    pub(super) fn is_in_use(&self, now: Instant) -> bool {
+        let idle_time = Duration::from_nanos(timestamp(now).saturating_sub(self.last_active.load(Ordering::Relaxed)));
+        self.is_admitted.load(Ordering::Relaxed) && (self.is_busy.load(Ordering::Relaxed) || idle_time < IN_USE_PERIOD)
     }
 
     pub(crate) fn set_authenticated(&self, principal: &Role) {
@@ -122,7 +153,7 @@ impl ConnectionActivity {
 
     /// Records that the connection has just read or written data.
     pub(crate) fn touch(&self) {
-        self.last_active.store(self.clock.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
+        self.last_active.store(timestamp(Instant::now()), Ordering::Relaxed);
     }
 
     /// Records a read of `bytes` bytes.
@@ -240,7 +271,9 @@ impl ConnectionActivity {
         }
         self.touch();
         self.is_busy.store(false, Ordering::Relaxed);
-        self.changed.notify_one();
+        if let Some(limit) = &self.limit {
+            limit.notify_idle();
+        }
         if let Some(bytes @ ..=UNTRACKED_BYTES_MAX) = response.body().size_hint().exact() {
             recorder.finish(if is_head { 0 } else { bytes }, Duration::ZERO);
             return response;

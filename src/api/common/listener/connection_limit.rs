@@ -12,18 +12,27 @@
 //! Within a group, the principal with the most connections loses one, so it cannot displace those of other principals.
 //! If there is none, the new connection waits. Request deadlines bound that wait.
 //!
+//! If nearly all connections are in use, the [quota](super::connection_quota) refuses new ones instead. Those soon
+//! close, so a new connection then waits for their permits, and evicts none.
+//!
 //! Addresses play no part, because an attacker can have many and the users behind a proxy have only one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+use tokio::time::{sleep_until, timeout_at};
 
 use super::activity::{ConnectionActivity, ConnectionClass};
+use super::connection_quota::ConnectionQuota;
 use crate::log_limit::RateLimitedLog;
+
+/// The time after a refusal during which no connection is evicted. It outlasts the turn of a busy worker. It has to
+/// end, because anonymous connections that send nothing may hold the permits of the next refusals.
+const EVICTION_DELAY: Duration = Duration::from_millis(250);
 
 /// The limit on open connections of one listener, enforced by evicting idle ones. Clones share their state.
 #[derive(Debug, Clone)]
@@ -33,15 +42,15 @@ pub(crate) struct ConnectionLimit {
     /// Notified when a permit is released or a connection becomes idle.
     changed: Arc<Notify>,
     full_log: Arc<RateLimitedLog>,
-    clock: Arc<AtomicU64>,
 }
 
 /// The registry of an HTTP listener's open connections, searched for an idle one to close when the connection limit is
 /// reached.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct ConnectionTable {
     entries: BTreeMap<u64, Arc<ConnectionActivity>>,
     next_id: u64,
+    quota: ConnectionQuota,
 }
 
 /// A guard that counts one open connection toward an HTTP listener's connection limit until it is dropped.
@@ -54,17 +63,21 @@ pub(crate) struct ConnectionPermit {
 
 impl ConnectionLimit {
     pub(crate) fn new(max: usize) -> Self {
-        Self {
-            max,
-            connections: Arc::default(),
-            changed: Arc::default(),
-            full_log: Arc::default(),
-            clock: Arc::default(),
-        }
+        let table = ConnectionTable { entries: BTreeMap::new(), next_id: 0, quota: ConnectionQuota::new(max) };
+        Self { max, connections: Arc::new(Mutex::new(table)), changed: Arc::default(), full_log: Arc::default() }
     }
 
     /// Returns a permit for a new connection. At the limit, evicts an idle connection or waits for one.
     pub(crate) async fn acquire(&self) -> ConnectionPermit {
+        while let Some(next_accept) = self.next_accept() {
+            if next_accept > Instant::now() {
+                sleep_until(next_accept.into()).await;
+            }
+            if let Some(permit) = self.try_acquire() {
+                return permit;
+            }
+            drop(timeout_at((next_accept + EVICTION_DELAY).into(), self.changed.notified()).await);
+        }
         if let Some(permit) = self.try_acquire() {
             return permit;
         }
@@ -80,6 +93,24 @@ impl ConnectionLimit {
         }
     }
 
+    /// Returns the earliest time of the next connection, if one was refused within [`EVICTION_DELAY`].
+    fn next_accept(&self) -> Option<Instant> {
+        self.lock().quota.next_accept().filter(|next| Instant::now() < *next + EVICTION_DELAY)
+    }
+
+    /// Returns whether a new connection, whose request is from the principal with this hash, is within the quota.
+    pub(super) fn admit(&self, principal: u64) -> bool {
+        let ConnectionTable { entries, quota, .. } = &mut *self.lock();
+        let now = Instant::now();
+        let in_use = entries.values().filter(|activity| activity.is_in_use(now));
+        quota.admit(principal, entries.len(), in_use.map(|activity| activity.latest_principal()), now)
+    }
+
+    /// Wakes a new connection that waits for one that it can evict.
+    pub(super) fn notify_idle(&self) {
+        self.changed.notify_one();
+    }
+
     fn try_acquire(&self) -> Option<ConnectionPermit> {
         let mut table = self.lock();
         if table.entries.len() >= self.max {
@@ -87,7 +118,7 @@ impl ConnectionLimit {
         }
         let id = table.next_id;
         table.next_id += 1;
-        let activity = Arc::new(ConnectionActivity::new(self.clock.clone(), self.changed.clone()));
+        let activity = Arc::new(ConnectionActivity::new(self.clone()));
         table.entries.insert(id, activity.clone());
         Some(ConnectionPermit { id, activity, limit: self.clone() })
     }
@@ -150,8 +181,6 @@ impl Drop for ConnectionPermit {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use axum::body::Body;
     use axum::response::Response;
     use quorate_pki::Role;
@@ -240,6 +269,29 @@ mod tests {
                 permits.push(permit);
             }
             assert!(permits[..4].iter().all(|permit| limit.lock().entries.contains_key(&permit.id)));
+        }
+    }
+
+    /// Regression test: each further connection evicted a busy one, whose client then connected again.
+    #[tokio::test]
+    async fn connection_beyond_those_in_use_is_refused_and_closed() {
+        let limit = ConnectionLimit::new(16);
+        let connect = async |name| {
+            let permit = limit.acquire().await;
+            permit.activity.set_authenticated(&client(name));
+            permit.activity.on_request_complete();
+            (permit.activity.admit(), permit)
+        };
+        let mut kept = Vec::new();
+        for number in 0..50 {
+            let (is_admitted, permit) = connect("greedy").await;
+            assert_eq!(is_admitted, number < 14);
+            assert_eq!(permit.activity.closes_after_response(), !is_admitted);
+            kept.extend(is_admitted.then_some(permit));
+        }
+        assert!(connect("other").await.0);
+        for permit in &kept {
+            assert!(permit.activity.admit() && !is_evicted(permit).await);
         }
     }
 

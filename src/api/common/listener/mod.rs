@@ -13,6 +13,7 @@ pub(crate) mod bind_error;
 pub(crate) mod body_budget;
 pub(crate) mod connection;
 mod connection_limit;
+mod connection_quota;
 mod header_budget;
 pub(crate) mod memory_budget;
 pub(crate) mod tls;

@@ -74,6 +74,7 @@ impl S3Caller {
             Self { shared: shared.clone(), source: peer.identity().clone(), signer, grants: Vec::new(), public: None };
         if let Some((_, principal)) = &caller.signer {
             peer.set_authenticated(principal);
+            peer.admit_connection().map_err(quota_error)?;
             caller.grants = required_grants(operation, address, headers)?;
         }
         if let (AccessRule::ReadOrPublic, Some(bucket)) = (operation.access, &address.bucket)
