@@ -4,6 +4,7 @@
 use std::io::ErrorKind::WouldBlock;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use quorate_bench::cluster::PortBlock;
@@ -224,8 +225,7 @@ fn every_api_refuses_a_connection_beyond_those_in_use() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     cluster.enable_dynamodb();
     let s3_address = cluster.s3_address(0);
-    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", s3_address.to_string());
-    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.enable_s3(0);
     cluster.nodes[0].set_env("QUORATE_HTTP_CONNECTIONS_MAX", "64");
     cluster.launch();
     let dynamodb = cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
@@ -235,10 +235,14 @@ fn every_api_refuses_a_connection_beyond_those_in_use() {
         secret: dynamodb.secret.clone(),
     };
 
-    let check = |address: SocketAddr, refusal: u16, request: &dyn Fn(&HttpClient) -> HttpResponse| {
+    let check = |address: SocketAddr, refusal: u16, request: &(dyn Fn(&HttpClient) -> HttpResponse + Sync)| {
         let busy: Vec<_> = (0..QUOTA).map(|_| HttpClient::new(address)).collect();
         let refused = wait_for("a further connection is refused", || {
-            busy.iter().try_for_each(|client| request(client).check_status(200))?;
+            // The requests are concurrent, so that a slow machine finishes them before the first connection is idle.
+            thread::scope(|scope| {
+                let requests: Vec<_> = busy.iter().map(|client| scope.spawn(|| request(client))).collect();
+                requests.into_iter().try_for_each(|sent| sent.join().expect("no request is lost").check_status(200))
+            })?;
             let response = request(&HttpClient::new(address));
             response.check_status(refusal).map(|()| response)
         });

@@ -7,6 +7,7 @@
 //! its address or Unix user.
 
 use std::fmt;
+use std::hash::Hash;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,13 +43,13 @@ impl HttpPeer {
         crate::request_record::update(|record| record.client = ClientIdentity::Principal(principal.clone()));
     }
 
-    /// Checks that the principal of an authenticated request for data may keep this connection.
+    /// Checks that the `client` of an authenticated request for data, usually its principal, may keep this connection.
     ///
     /// # Errors
-    /// Fails with `Overloaded` if the connection is new, and its principal keeps the listener full. The response then
+    /// Fails with `Overloaded` if the connection is new, and its client keeps the listener full. The response then
     /// closes the connection.
-    pub fn admit_connection(&self) -> Result<(), Failure> {
-        if self.activity.admit() {
+    pub fn admit_connection(&self, client: impl Hash) -> Result<(), Failure> {
+        if self.activity.admit(client) {
             return Ok(());
         }
         let text = "node overloaded: nearly all connections that http.connections_max allows are in use, so the \

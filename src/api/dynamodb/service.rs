@@ -209,7 +209,7 @@ impl DynamoDbService {
         let invocation = parse_invocation(&request.headers, &signature, operation, &payload);
 
         peer.set_authenticated(&principal);
-        peer.admit_connection()?;
+        peer.admit_connection(&principal)?;
         backend.admit_request(&principal)?;
         let client = ClientIdentity::Principal(principal.clone());
         let memory = RequestMemory::reserve(&self.shared.memory, &client, &buffered.value)?;

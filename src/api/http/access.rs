@@ -94,7 +94,7 @@ pub(crate) fn authorize(state: &AppState, route: Route, parts: &mut Parts) -> Re
     };
     let client = ClientIdentity::Principal(authenticate(state, parts)?);
     if rule != AccessRule::Monitoring {
-        parts.extensions.get::<HttpPeer>().ok_or_else(missing_identity)?.admit_connection()?;
+        parts.extensions.get::<HttpPeer>().ok_or_else(missing_identity)?.admit_connection(&client)?;
     }
     let level = match (&parts.method, rule) {
         (&Method::GET | &Method::HEAD, _) => AccessLevel::Read,

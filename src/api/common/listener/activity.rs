@@ -3,7 +3,7 @@
 //! hyper does not expose the phases, so they are derived from the requests, bodies and responses that pass through.
 //! The bodies also give the record of a request its bytes, and the time for which it waited for the client.
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -16,6 +16,7 @@ use axum::http::{HeaderValue, Request, Version};
 use axum::response::Response;
 use bytes::{Buf, Bytes};
 use hyper::body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use quorate_pki::Role;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -42,8 +43,8 @@ pub(crate) enum ConnectionClass {
 pub(crate) struct ConnectionActivity {
     /// The time of the last read or write, as a [`timestamp`].
     last_active: AtomicU64,
-    /// Whether the connection has passed the listener's [quota](super::connection_quota).
-    is_admitted: AtomicBool,
+    /// A hash of the client for which the listener's [quota](super::connection_quota) has admitted the connection.
+    admitted_client: Mutex<Option<u64>>,
     /// Whether the node is processing a request of this connection.
     is_busy: AtomicBool,
     /// Whether the connection has delivered the headers of at least one request.
@@ -80,6 +81,10 @@ const UNTRACKED_BYTES_MAX: u64 = 16 * 1024;
 /// The interval at which [`ConnectionActivity::slow_body`] checks a request. A fast client sends a small body sooner.
 const BODY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+
+fn hash_of(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
 
 /// Returns `time` in nanoseconds since the first call, so that it fits an atomic.
 fn timestamp(time: Instant) -> u64 {
@@ -121,33 +126,35 @@ impl ConnectionActivity {
 
     /// Returns a hash of the principal of the latest request, if that had valid credentials.
     pub(crate) fn principal(&self) -> Option<u64> {
-        self.is_authenticated().then(|| self.latest_principal())
+        self.is_authenticated().then(|| self.principal.load(Ordering::Relaxed))
     }
 
-    /// Returns a hash of the principal of the latest request that had valid credentials.
-    pub(super) fn latest_principal(&self) -> u64 {
-        self.principal.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the connection may stay, once its request is authenticated. Otherwise marks it for closing.
-    pub(crate) fn admit(&self) -> bool {
-        let is_admitted = self.is_admitted.load(Ordering::Relaxed)
-            || self.limit.as_ref().is_none_or(|limit| limit.admit(self.latest_principal()));
-        self.is_admitted.store(is_admitted, Ordering::Relaxed);
+    /// Returns whether `client` may keep the connection. Otherwise marks the connection for closing.
+    pub(crate) fn admit(&self, client: impl Hash) -> bool {
+        let is_admitted = self.admitted_client().is_some()
+            || self.limit.as_ref().is_none_or(|limit| limit.admit(self, hash_of(client)));
         if !is_admitted {
             self.set_close_after_response();
         }
         is_admitted
     }
 
-    /// Returns whether the connection was admitted, and has a request in process or has had recent I/O.
+    pub(super) fn admitted_client(&self) -> Option<u64> {
+        *self.admitted_client.lock()
+    }
+
+    pub(super) fn set_admitted_client(&self, client: Option<u64>) {
+        *self.admitted_client.lock() = client;
+    }
+
+    /// Returns whether the connection has a request in process, or has had recent I/O.
     pub(super) fn is_in_use(&self, now: Instant) -> bool {
         let idle_time = Duration::from_nanos(timestamp(now).saturating_sub(self.last_active.load(Ordering::Relaxed)));
-        self.is_admitted.load(Ordering::Relaxed) && (self.is_busy.load(Ordering::Relaxed) || idle_time < IN_USE_PERIOD)
+        self.is_busy.load(Ordering::Relaxed) || idle_time < IN_USE_PERIOD
     }
 
     pub(crate) fn set_authenticated(&self, principal: &Role) {
-        self.principal.store(BuildHasherDefault::<DefaultHasher>::new().hash_one(principal), Ordering::Relaxed);
+        self.principal.store(hash_of(principal), Ordering::Relaxed);
         self.is_authenticated.store(true, Ordering::Relaxed);
     }
 

@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep_until, timeout_at};
 
 use super::activity::{ConnectionActivity, ConnectionClass};
-use super::connection_quota::ConnectionQuota;
+use super::connection_quota::{ConnectionQuota, QuotaDecision};
 use crate::log_limit::RateLimitedLog;
 
 /// The time after a refusal during which no connection is evicted. It outlasts the turn of a busy worker. It has to
@@ -51,6 +51,16 @@ struct ConnectionTable {
     entries: BTreeMap<u64, Arc<ConnectionActivity>>,
     next_id: u64,
     quota: ConnectionQuota,
+}
+
+impl ConnectionTable {
+    fn remove(&mut self, id: u64) -> Option<Arc<ConnectionActivity>> {
+        let activity = self.entries.remove(&id)?;
+        if let Some(client) = activity.admitted_client() {
+            self.quota.release(client);
+        }
+        Some(activity)
+    }
 }
 
 /// A guard that counts one open connection toward an HTTP listener's connection limit until it is dropped.
@@ -98,12 +108,22 @@ impl ConnectionLimit {
         self.lock().quota.next_accept().filter(|next| Instant::now() < *next + EVICTION_DELAY)
     }
 
-    /// Returns whether a new connection, whose request is from the principal with this hash, is within the quota.
-    pub(super) fn admit(&self, principal: u64) -> bool {
+    /// Returns whether the quota admits a connection of the client with this hash, and records that in `activity`.
+    pub(super) fn admit(&self, activity: &ConnectionActivity, client: u64) -> bool {
         let ConnectionTable { entries, quota, .. } = &mut *self.lock();
         let now = Instant::now();
-        let in_use = entries.values().filter(|activity| activity.is_in_use(now));
-        quota.admit(principal, entries.len(), in_use.map(|activity| activity.latest_principal()), now)
+        let in_use = || entries.values().filter(move |other| other.is_in_use(now));
+        match quota.admit(client, entries.len(), in_use().filter_map(|other| other.admitted_client()), now) {
+            QuotaDecision::Admitted => {}
+            QuotaDecision::Displaces(largest) => {
+                if let Some(displaced) = in_use().find(|other| other.admitted_client() == Some(largest)) {
+                    displaced.set_admitted_client(None);
+                }
+            }
+            QuotaDecision::Refused => return false,
+        }
+        activity.set_admitted_client(Some(client));
+        true
     }
 
     /// Wakes a new connection that waits for one that it can evict.
@@ -150,7 +170,7 @@ impl ConnectionLimit {
         let held_by_owner = |id| table.entries.get(&id)?.principal().and_then(|principal| held.get(&principal));
         let victim = candidates.min_by_key(|((_, last_active), id)| (Reverse(held_by_owner(*id)), *last_active));
         let Some((_, id)) = victim else { return false };
-        if let Some(activity) = table.entries.remove(&id) {
+        if let Some(activity) = table.remove(id) {
             activity.evict();
         }
         if let Some(times) = self.full_log.record() {
@@ -174,7 +194,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.limit.lock().entries.remove(&self.id);
+        self.limit.lock().remove(self.id);
         self.limit.changed.notify_one();
     }
 }
@@ -280,7 +300,7 @@ mod tests {
             let permit = limit.acquire().await;
             permit.activity.set_authenticated(&client(name));
             permit.activity.on_request_complete();
-            (permit.activity.admit(), permit)
+            (permit.activity.admit(name), permit)
         };
         let mut kept = Vec::new();
         for number in 0..50 {
@@ -289,10 +309,30 @@ mod tests {
             assert_eq!(permit.activity.closes_after_response(), !is_admitted);
             kept.extend(is_admitted.then_some(permit));
         }
-        assert!(connect("other").await.0);
-        for permit in &kept {
-            assert!(permit.activity.admit() && !is_evicted(permit).await);
+        let (is_admitted, _other) = connect("other").await;
+        assert!(is_admitted);
+        for (number, permit) in kept.iter().enumerate() {
+            assert_eq!(permit.activity.admit("greedy"), number > 0, "the other client displaces the first");
+            assert!(!is_evicted(permit).await);
         }
+    }
+
+    #[tokio::test]
+    async fn after_a_refusal_a_full_listener_waits_before_it_evicts() {
+        let limit = ConnectionLimit::new(16);
+        let mut permits = Vec::new();
+        for _ in 0..16 {
+            permits.push(limit.acquire().await);
+        }
+        let started = Instant::now();
+        for (number, permit) in permits[..15].iter().enumerate() {
+            permit.activity.set_authenticated(&client("greedy"));
+            permit.activity.on_request_complete();
+            assert_eq!(permit.activity.admit("greedy"), number < 14);
+        }
+        let _new = limit.acquire().await;
+        assert!(started.elapsed() >= EVICTION_DELAY);
+        assert!(is_evicted(&permits[15]).await, "a connection that sends nothing must not keep its permit");
     }
 
     #[tokio::test]

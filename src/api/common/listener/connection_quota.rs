@@ -1,11 +1,17 @@
-//! Refuses the further connections of principals that keep a listener full.
+//! Refuses the further connections of clients that keep a listener full.
 //!
 //! Eviction makes room for a new connection, which works only if some connection is not needed. If the clients use them
 //! all, each evicted one returns and evicts another. Requests are then lost in closed sockets, and the node spends its
 //! time on handshakes. Connections that are *in use* may therefore hold only seven eighths of the permits. The rest
 //! serves to read the first request of a new connection, and to refuse it with an error that SDKs retry with backoff.
 //!
-//! A principal with fewer connections than the average is not refused. It displaces the others by eviction.
+//! Only the client with the most connections is refused. The connection of any other one takes the place of one of
+//! those, whose next request is then refused.
+//!
+//! # Limitations
+//!
+//! While connections are being refused, anonymous ones that send nothing can hold the rest of the permits. They then
+//! delay all new connections, because eviction pauses after each refusal.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,13 +24,21 @@ const COUNT_LIFETIME: Duration = Duration::from_millis(100);
 /// refusals would otherwise take all CPU time. At this rate, a full backlog of the kernel takes 1.6 seconds.
 const REFUSAL_INTERVAL: Duration = Duration::from_micros(400);
 
-/// The connections of one listener that are in use, by the hash of their principal.
+/// The decision about a new connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum QuotaDecision {
+    Admitted,
+    /// The connection takes the place of one of the client with this hash.
+    Displaces(u64),
+    Refused,
+}
+
+/// The connections of one listener that are in use, by the hash of their client.
 #[derive(Debug)]
 pub(super) struct ConnectionQuota {
     /// The number of connections that may be in use.
     quota: usize,
     counts: BTreeMap<u64, usize>,
-    total: usize,
     counted_at: Option<Instant>,
     next_accept: Option<Instant>,
 }
@@ -32,40 +46,52 @@ pub(super) struct ConnectionQuota {
 impl ConnectionQuota {
     /// Creates the quota of a listener that has `permits` in total.
     pub(super) const fn new(permits: usize) -> Self {
-        Self { quota: permits - permits / 8, counts: BTreeMap::new(), total: 0, counted_at: None, next_accept: None }
+        Self { quota: permits - permits / 8, counts: BTreeMap::new(), counted_at: None, next_accept: None }
     }
 
-    /// Returns whether a new connection of `principal` may stay. The listener has `open` connections with that one, and
-    /// `in_use` has the principal of each other one that is in use.
+    /// Decides whether a new connection of `client` may stay. The listener has `open` connections with that one, and
+    /// `in_use` has the client of each other one that is in use.
     pub(super) fn admit(
         &mut self,
-        principal: u64,
+        client: u64,
         open: usize,
         in_use: impl Iterator<Item = u64>,
         now: Instant,
-    ) -> bool {
+    ) -> QuotaDecision {
         if open <= self.quota {
-            self.counted_at = None;
-            return true;
+            self.add(client);
+            return QuotaDecision::Admitted;
         }
         if self.counted_at.is_none_or(|counted_at| now >= counted_at + COUNT_LIFETIME) {
             self.counts.clear();
-            self.total = 0;
             self.counted_at = Some(now);
-            in_use.for_each(|principal| self.add(principal));
+            in_use.for_each(|client| self.add(client));
         }
-        let count = self.counts.get(&principal).copied().unwrap_or(0);
-        if self.total >= self.quota && count >= self.total / self.counts.len() {
-            self.next_accept = Some(self.next_accept.map_or(now, |next| next.max(now)) + REFUSAL_INTERVAL);
-            return false;
+        let mut decision = QuotaDecision::Admitted;
+        if self.counts.values().sum::<usize>() >= self.quota
+            && let Some((&largest, &most)) = self.counts.iter().max_by_key(|(_, count)| **count)
+        {
+            // A client without any connection always gets one.
+            if self.counts.get(&client).is_some_and(|count| count + 1 >= most) {
+                self.next_accept = Some(self.next_accept.map_or(now, |next| next.max(now)) + REFUSAL_INTERVAL);
+                return QuotaDecision::Refused;
+            }
+            self.release(largest);
+            decision = QuotaDecision::Displaces(largest);
         }
-        self.add(principal);
-        true
+        self.add(client);
+        decision
     }
 
-    fn add(&mut self, principal: u64) {
-        *self.counts.entry(principal).or_default() += 1;
-        self.total += 1;
+    fn add(&mut self, client: u64) {
+        *self.counts.entry(client).or_default() += 1;
+    }
+
+    /// Records that an admitted connection has closed. If that one was not in use, the count is briefly too low.
+    pub(super) fn release(&mut self, client: u64) {
+        if let Some(count @ 2..) = self.counts.remove(&client) {
+            self.counts.insert(client, count - 1);
+        }
     }
 
     /// Returns the earliest time of the next connection, if any was ever refused.
@@ -78,33 +104,35 @@ impl ConnectionQuota {
 mod tests {
     use std::iter::{empty, repeat_n};
 
+    use super::QuotaDecision::{Admitted, Displaces, Refused};
     use super::*;
 
     #[test]
     fn burst_is_admitted_up_to_the_quota_with_one_count() {
         let mut quota = ConnectionQuota::new(64);
         let now = Instant::now();
-        assert!(quota.admit(1, 64, repeat_n(1, 50), now));
-        let admitted = (0..10).filter(|_| quota.admit(1, 64, empty(), now)).count();
+        assert_eq!(quota.admit(1, 64, repeat_n(1, 50), now), Admitted);
+        let admitted = (0..10).filter(|_| quota.admit(1, 64, empty(), now) == Admitted).count();
         assert_eq!(admitted, 5);
         assert_eq!(quota.next_accept(), Some(now + 5 * REFUSAL_INTERVAL));
     }
 
     #[test]
-    fn only_principals_with_at_least_the_average_are_refused() {
+    fn smaller_clients_displace_the_largest_until_they_are_equal() {
         let mut quota = ConnectionQuota::new(64);
         let now = Instant::now();
-        let in_use = || repeat_n(1, 28).chain(repeat_n(2, 27)).chain([3]);
-        assert_eq!([1, 2, 3, 4].map(|principal| quota.admit(principal, 60, in_use(), now)), [false, false, true, true]);
+        let in_use = || repeat_n(1, 29).chain(repeat_n(2, 25)).chain([3, 4]);
+        let decisions = [1, 5, 2, 2, 1].map(|client| quota.admit(client, 60, in_use(), now));
+        assert_eq!(decisions, [Refused, Displaces(1), Displaces(1), Refused, Refused]);
     }
 
     #[test]
-    fn refusals_end_when_connections_close_or_become_idle() {
+    fn refusals_end_when_a_connection_closes_or_becomes_idle() {
+        let mut quota = ConnectionQuota::new(64);
         let now = Instant::now();
-        for (open, later) in [(56, now), (64, now + COUNT_LIFETIME)] {
-            let mut quota = ConnectionQuota::new(64);
-            assert!(!quota.admit(1, 64, repeat_n(1, 56), now));
-            assert!(quota.admit(1, open, repeat_n(1, 55), later));
-        }
+        assert_eq!(quota.admit(1, 64, repeat_n(1, 56), now), Refused);
+        quota.release(1);
+        assert_eq!([(); 2].map(|()| quota.admit(1, 64, empty(), now)), [Admitted, Refused]);
+        assert_eq!(quota.admit(1, 64, repeat_n(1, 55), now + COUNT_LIFETIME), Admitted);
     }
 }

@@ -74,7 +74,9 @@ impl S3Caller {
             Self { shared: shared.clone(), source: peer.identity().clone(), signer, grants: Vec::new(), public: None };
         if let Some((_, principal)) = &caller.signer {
             peer.set_authenticated(principal);
-            peer.admit_connection().map_err(quota_error)?;
+            // The holders of presigned links and forms must not keep out the owner of the key.
+            let is_owner = headers.contains_key("authorization");
+            peer.admit_connection((principal, is_owner)).map_err(quota_error)?;
             caller.grants = required_grants(operation, address, headers)?;
         }
         if let (AccessRule::ReadOrPublic, Some(bucket)) = (operation.access, &address.bucket)
