@@ -166,7 +166,7 @@ def latency(program):
 
         # The cost depends on the owners of a bucket, so use many.
         require_success(run_all(lambda n: cluster.s3("PUT", f"/bench-{n}"), 12, threads=6))
-        for kib, target in [(1, 4), (64, 8)]:
+        for kib, target in [(1, 4), (64, 5)]:
             measure(f"S3 put of {kib} KiB", s3("PUT", kib, OBJECT[: kib * KIB]), 50, target, count=36)
             measure(f"S3 get of {kib} KiB", s3("GET", kib), 50, 1, count=36)
 
