@@ -13,7 +13,7 @@ const DETERMINISTIC_DEPENDENCIES: &str = "quorate-protocol base64 bytes hashbrow
                                           serde siphasher slab smallvec thiserror xxhash-rust";
 
 /// The crates that each serve one API.
-const FRONT_ENDS: [&str; 3] = ["quorate-dynamodb-http", "quorate-http", "quorate-s3"];
+const FRONT_ENDS: [&str; 4] = ["quorate-dynamodb-http", "quorate-http", "quorate-s3", "quorate-sts"];
 
 /// Paths that deterministic code must not name. Clippy can disallow items, but not whole modules or crates.
 const NONDETERMINISTIC_PATHS: &str = "std::env std::fs std::net std::process std::thread anyhow:: clap:: getrandom:: \
@@ -271,12 +271,31 @@ fn unexpected_files(expected: &[&str], is_match: impl Fn(&str) -> bool) -> Vec<S
 /// A new caller of the verifier needs an entry in `UPLOADS`, which tests each kind of S3 signature against each check.
 #[test]
 fn signatures_are_checked_only_by_the_verifier() {
-    let entries =
-        ["api/dynamodb/service.rs", "api/s3/auth/form.rs", "api/s3/auth/presigned_v2.rs", "api/s3/auth/signature.rs"];
+    let entries = [
+        "api/dynamodb/service.rs",
+        "api/s3/auth/form.rs",
+        "api/s3/auth/presigned_v2.rs",
+        "api/s3/auth/signature.rs",
+        "api/sts/service.rs",
+    ];
     assert_none(&unexpected_files(&entries, |line| line.contains("verifier.verify(&signature")));
     // The second file only ends the transfers of a revoked key.
-    let readers = ["api/common/sigv4/verifier.rs", "api/s3/auth/mod.rs"];
+    let readers = ["api/common/sigv4/verifier.rs", "api/common/access/signer.rs"];
     assert_none(&unexpected_files(&readers, |line| line.contains("backend.access_key(")));
+}
+
+/// A check of the principal alone would give a session all of its principal's grants.
+#[test]
+fn front_ends_with_sessions_reach_the_grants_only_through_the_signer() {
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        let code: String = text.split_whitespace().collect();
+        let has_sessions = ["s3", "dynamodb", "sts"].iter().any(|name| path.starts_with(&format!("src/api/{name}/")));
+        if has_sessions && ["backend.authorize(", "backend.may_read("].iter().any(|call| code.contains(call)) {
+            violations.push(format!("{path}: use `Signer::authorize` or `Signer::may_read`"));
+        }
+    }
+    assert_none(&violations);
 }
 
 /// A message can quote a client, so a fact needs a type, such as `FailureCause`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::MutexGuard;
+use quorate_frontend::access::SessionCache;
 use quorate_frontend::request_record::RequestRecord;
 use quorate_frontend::{
     AuditSink, Authenticator, Authorizer, ClusterView, HttpCounters, JobHost, ListenerResources, NodeClock,
@@ -15,7 +16,7 @@ use quorate_frontend::{
 use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::access::{AccessLevel, AccessPolicy, Resource, SigningCredential};
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Instant, NodeId, TableOwner, WallTime};
@@ -49,6 +50,7 @@ pub(crate) struct NodeBackend {
     pub(crate) peers: Arc<Peers>,
     pub(crate) limits: Arc<NodeLimits>,
     pub(crate) access: Arc<AccessControl>,
+    pub(crate) sessions: SessionCache,
     pub(crate) quotas: Arc<QuotaControl>,
     pub(crate) auditor: Arc<Auditor>,
     pub(crate) requests: Arc<RequestLog>,
@@ -129,8 +131,20 @@ impl Authenticator for NodeBackend {
         self.access.authenticate_token(token, self.local.clock.now().wall_time).map_err(|denial| self.explain(denial))
     }
 
-    fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
+    fn access_key(&self, id: &str) -> Result<SigningCredential, Failure> {
         self.access.access_key(id, self.local.clock.now().wall_time, self.local.mode)
+    }
+
+    fn session_parent(&self, id: &str) -> Result<SigningCredential, Failure> {
+        self.access.session_parent(id, self.local.clock.now().wall_time, self.local.mode)
+    }
+
+    fn check_policy(&self, lookup: &mut dyn FnMut(&AccessPolicy) -> Result<(), String>) -> Result<(), Failure> {
+        self.access.check(|| lookup(&self.access.policy()))
+    }
+
+    fn sessions(&self) -> &SessionCache {
+        &self.sessions
     }
 
     fn is_development(&self) -> bool {
@@ -149,6 +163,10 @@ impl Authorizer for NodeBackend {
 
     fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool {
         self.access.allows(principal, resource, AccessLevel::Read)
+    }
+
+    fn deny(&self, reason: String) -> Failure {
+        self.access.deny(reason)
     }
 }
 

@@ -12,13 +12,14 @@ use quorate_model::item_store::Attempt;
 use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::access::{AccessLevel, AccessPolicy, Resource, SigningCredential};
 use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Address, Instant, NodeId, WallTime};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Body, Failure, FailureCode, Kind, Reply, RequestBody, Step, UpdateRequest};
 use tokio::sync::oneshot::{self, error::RecvError};
 
+use crate::access::SessionCache;
 use crate::audit::AuditEvent;
 use crate::request_record::{RequestRecord, RequestRecorder};
 use crate::{BufferKind, ClientIdentity, HttpCounters, HttpMemoryBudget, NodeMemory, StorageMeter};
@@ -116,12 +117,21 @@ pub trait NodeClock: Debug + Send + Sync {
 }
 
 /// The credentials in the access policy, which expire by the [`NodeClock`]. Failures are as in [`Authorizer`].
-pub trait Authenticator: NodeClock {
+pub trait Authenticator: NodeClock + ClusterView {
     /// Returns the principal of a bearer token.
     fn authenticate(&self, token: &str) -> Result<Role, Failure>;
 
-    /// Returns the principal and the secret of an access key.
-    fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure>;
+    /// Returns an access key.
+    fn access_key(&self, id: &str) -> Result<SigningCredential, Failure>;
+
+    /// Returns the access key or the trust rule with this ID, if it can have sessions.
+    fn session_parent(&self, id: &str) -> Result<SigningCredential, Failure>;
+
+    /// Runs `lookup` on the access policy, unless that is not in effect. Its error is the reason for a denial.
+    fn check_policy(&self, lookup: &mut dyn FnMut(&AccessPolicy) -> Result<(), String>) -> Result<(), Failure>;
+
+    /// Returns the cache that all listeners share.
+    fn sessions(&self) -> &SessionCache;
 
     /// Returns whether this is a node of `quorate dev`, which tolerates what test suites send to emulators.
     fn is_development(&self) -> bool {
@@ -142,6 +152,9 @@ pub trait Authorizer: Debug + Send + Sync {
 
     /// Returns whether `principal` may read `resource`, without counting a denial.
     fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool;
+
+    /// Counts and returns a denial that does not depend on the grants, and is therefore never retryable.
+    fn deny(&self, reason: String) -> Failure;
 }
 
 /// The rate quotas and storage quotas.

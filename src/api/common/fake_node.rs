@@ -17,7 +17,7 @@ use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_model::registers::test_util::{evaluate, scan_page};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::access::{AccessLevel, AccessPolicy, AccessSecret, GrantIndex, Resource, SigningCredential};
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::register::{ReceiptKey, RegisterState};
 use quorate_protocol::replica::{ScanOrder, stripe_position};
@@ -37,6 +37,7 @@ use quorate_protocol::wire::{
 };
 use tokio::sync::{Notify, oneshot};
 
+use crate::access::SessionCache;
 use crate::audit::AuditEvent;
 use crate::sigv4::{ALGORITHM, hex_digest};
 use crate::{
@@ -87,6 +88,8 @@ struct State {
     minted: u64,
     queued: usize,
     is_revoked: bool,
+    /// The policy that has replaced the one key and its grants.
+    policy: Option<Arc<AccessPolicy>>,
     /// The secret that has replaced [`SECRET`].
     secret: Option<&'static str>,
     /// The number of requests that the rate quota still admits, if there is one.
@@ -105,6 +108,7 @@ pub struct FakeBackend {
     view: Option<Arc<View>>,
     state: Arc<Mutex<State>>,
     counters: Arc<HttpCounters>,
+    sessions: Arc<SessionCache>,
     bucket_usage: Arc<Mutex<BTreeMap<BucketName, BucketUsage>>>,
     memory: NodeMemory,
     started: std::time::Instant,
@@ -151,6 +155,7 @@ impl FakeBackend {
             view: None,
             state: Arc::default(),
             counters: Arc::default(),
+            sessions: Arc::default(),
             bucket_usage: Arc::default(),
             memory: NodeMemory::new(MemoryPlan::largest()),
             written: Arc::default(),
@@ -540,15 +545,57 @@ impl NodeClock for FakeBackend {
     }
 }
 
+impl FakeBackend {
+    /// Merges `change` into the node's access policy, which from then on decides about access keys and grants.
+    pub fn change_policy(&self, change: AccessPolicy) {
+        let policy = AccessPolicy::clone(&self.policy().unwrap_or_default()).join(change);
+        self.state.lock().policy = Some(Arc::new(policy));
+    }
+
+    pub fn policy(&self) -> Option<Arc<AccessPolicy>> {
+        self.state.lock().policy.clone()
+    }
+
+    /// Returns a handle of the same node whose view has been edited.
+    #[must_use]
+    pub fn with_view(&self, edit: impl FnOnce(&mut View)) -> Self {
+        let mut view = View::clone(self.view.as_ref().unwrap());
+        edit(&mut view);
+        Self { view: Some(Arc::new(view)), ..self.clone() }
+    }
+
+    fn is_granted(&self, principal: &Role, resource: Resource<'_>, level: AccessLevel) -> Option<bool> {
+        let Role::Client(name) = principal else { return None };
+        Some(GrantIndex::new(&*self.policy()?).allowed(name, resource, level))
+    }
+}
+
 impl Authenticator for FakeBackend {
     fn authenticate(&self, token: &str) -> Result<Role, Failure> {
         let principal = Role::client("shop").ok().filter(|_| token == TOKEN);
         principal.ok_or_else(|| Failure::new(FailureCode::NotAllowed, "unknown token"))
     }
 
-    fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
-        let secret = self.state.lock().secret.unwrap_or(SECRET);
-        Ok((self.authenticate(id)?, AccessSecret::new(secret.to_owned())))
+    fn access_key(&self, id: &str) -> Result<SigningCredential, Failure> {
+        if let Some(policy) = self.policy() {
+            return policy.access_key(id, self.now()).ok_or_else(|| self.deny("unknown key".to_owned()));
+        }
+        self.authenticate(id)?;
+        let secret = AccessSecret::new(self.state.lock().secret.unwrap_or(SECRET).to_owned());
+        Ok(SigningCredential { id: id.into(), principal: "shop".parse().unwrap(), secret })
+    }
+
+    fn session_parent(&self, id: &str) -> Result<SigningCredential, Failure> {
+        let Some(policy) = self.policy() else { return self.access_key(id) };
+        policy.session_parent(id, self.now()).ok_or_else(|| self.deny("unknown parent".to_owned()))
+    }
+
+    fn check_policy(&self, lookup: &mut dyn FnMut(&AccessPolicy) -> Result<(), String>) -> Result<(), Failure> {
+        lookup(&self.policy().unwrap_or_default()).map_err(|reason| self.deny(reason))
+    }
+
+    fn sessions(&self) -> &SessionCache {
+        &self.sessions
     }
 }
 
@@ -557,15 +604,18 @@ impl Authorizer for FakeBackend {
         Ok(())
     }
 
-    fn authorize(&self, _: &Role, _: Resource<'_>, _: AccessLevel) -> Result<(), Failure> {
-        match self.state.lock().is_revoked {
-            true => Err(Failure::new(FailureCode::NotAllowed, "no grant")),
-            false => Ok(()),
-        }
+    fn authorize(&self, principal: &Role, resource: Resource<'_>, level: AccessLevel) -> Result<(), Failure> {
+        let is_allowed = self.is_granted(principal, resource, level).unwrap_or_else(|| !self.state.lock().is_revoked);
+        if is_allowed { Ok(()) } else { Err(self.deny("no grant".to_owned())) }
     }
 
-    fn may_read(&self, _: &Role, resource: Resource<'_>) -> bool {
-        matches!(resource, Resource::Bucket(name) if name.starts_with("photos"))
+    fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool {
+        let is_photos = resource.bucket_name().is_some_and(|name| name.starts_with("photos"));
+        self.is_granted(principal, resource, AccessLevel::Read).unwrap_or(is_photos)
+    }
+
+    fn deny(&self, reason: String) -> Failure {
+        Failure::new(FailureCode::NotAllowed, reason)
     }
 }
 

@@ -23,6 +23,7 @@
 //! | `poll_counter` | The progress of a thread, for the health check |
 //! | `identity` | The client identity, to which quotas apply |
 //! | [`sigv4`] | Verification of AWS Signature Version 4 |
+//! | [`access`] | Sessions and their policies, and the decision about a signed request |
 //! | `client_certificates` | The client certificates that are in use |
 //! | `storage_meter` | The usage of a table or bucket that has a storage quota |
 //! | [`audit`] | Administrative actions in progress |
@@ -31,6 +32,7 @@
 //! | [`system`] | Operating system entropy |
 //! | `fake_node` | An in-memory node for tests, with the feature `test-util` |
 
+pub mod access;
 pub mod audit;
 mod backend;
 pub mod body;

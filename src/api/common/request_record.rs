@@ -27,6 +27,7 @@ use quorate_protocol::wire::{
     ClientInterface, Failure, FailureCause, FailureCode, Kind, RequestId, RequestOutcome, Step,
 };
 
+use crate::access::SessionOrigin;
 use crate::system::random;
 use crate::{Backend, ClientIdentity};
 
@@ -124,6 +125,8 @@ pub struct RequestRecord {
     pub client: ClientIdentity,
     /// The address of the client, or its /64 prefix. An HTTP client with a certificate has none.
     pub source: Option<IpAddr>,
+    /// The session that has signed the request, or that the request has started.
+    pub session: Option<Arc<SessionOrigin>>,
     /// The HTTP method, if `operation` is a route of the HTTP API. Otherwise empty.
     pub method: &'static str,
     pub operation: &'static str,
@@ -161,6 +164,7 @@ impl RequestRecord {
             interface,
             source: if let ClientIdentity::Address(address) = client { Some(address) } else { None },
             client,
+            session: None,
             method: "",
             operation: "(unknown)",
             is_write: false,

@@ -23,8 +23,10 @@ pub(crate) enum Rejection {
     IncompleteSignature,
     /// The signature is wrong, or its date or scope is. SDKs correct their clock offset on this error.
     InvalidSignature,
-    /// The access key does not exist, or the request has a session token.
+    /// The access key does not exist, or the session token is invalid.
     UnrecognizedClient,
+    /// The session has expired.
+    ExpiredToken,
     /// The method, the path or the content type is not that of the API.
     NotFound,
     /// The body exceeds its limit.
@@ -42,6 +44,7 @@ impl Rejection {
             Self::IncompleteSignature => ("IncompleteSignatureException", StatusCode::BAD_REQUEST),
             Self::InvalidSignature => ("InvalidSignatureException", StatusCode::BAD_REQUEST),
             Self::UnrecognizedClient => ("UnrecognizedClientException", StatusCode::BAD_REQUEST),
+            Self::ExpiredToken => ("ExpiredTokenException", StatusCode::BAD_REQUEST),
             Self::NotFound => ("UnknownOperationException", StatusCode::NOT_FOUND),
             Self::TooLarge => ("RequestEntityTooLargeException", StatusCode::PAYLOAD_TOO_LARGE),
             Self::Timeout => ("RequestTimeoutException", StatusCode::REQUEST_TIMEOUT),
@@ -93,7 +96,10 @@ impl RequestError {
     pub(crate) fn outcome(&self) -> Outcome {
         let error = match self {
             Self::Rejected(
-                Rejection::MissingToken | Rejection::InvalidSignature | Rejection::UnrecognizedClient,
+                Rejection::MissingToken
+                | Rejection::InvalidSignature
+                | Rejection::UnrecognizedClient
+                | Rejection::ExpiredToken,
                 _,
             ) => {
                 return Outcome::Denied;

@@ -7,10 +7,10 @@ use quorate_dynamodb::tables::TableName;
 use quorate_dynamodb::{
     Error, ErrorKind, Invocation, Operation, Requester, ResponseQuota, StorageQuota, StorageQuotas,
 };
+use quorate_frontend::access::{Access, S3Actions, Signer};
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::{Backend, ClientIdentity, QuotaMeters, StorageMeter, request_record};
-use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Overhead, Resource};
 
 use crate::error::from_failure;
@@ -18,7 +18,7 @@ use crate::error::from_failure;
 /// The sender of a request whose signature is verified.
 pub(crate) struct SignedRequester<'a> {
     pub(crate) backend: &'a Arc<dyn Backend>,
-    pub(crate) principal: &'a Role,
+    pub(crate) signer: &'a Signer,
     pub(crate) source: &'a ClientIdentity,
     pub(crate) operation: Operation,
     /// The `Host` of the request.
@@ -52,7 +52,7 @@ impl SignedRequester<'_> {
             Operation::DeleteTable => Action::new("dynamodb.delete", table.as_str()),
             operation => Action::new("dynamodb.change", format!("{} {}", table.as_str(), operation.name())),
         };
-        PendingActions::start(self.backend.clone(), self.principal, self.source.to_string(), vec![action])
+        PendingActions::start(self.backend.clone(), self.signer.principal(), self.source.to_string(), vec![action])
     }
 }
 
@@ -61,17 +61,17 @@ impl Requester for SignedRequester<'_> {
         if level == AccessLevel::Admin {
             self.action.get_or_init(|| self.start_action(table));
         }
-        let result = self.backend.authorize(self.principal, Resource::DynamoDb(table.as_str()), level);
+        let result = self.signer.authorize(&**self.backend, Access::new(Resource::DynamoDb(table.as_str()), level));
         request_record::update(|record| record.add_resource(table.as_str().as_bytes(), ResourceAccess::of(&result)));
         result.inspect_err(|_| self.is_denied.store(true, Ordering::Relaxed)).map_err(from_failure)
     }
 
     fn may_read(&self, table: &TableName) -> bool {
-        self.backend.may_read(self.principal, Resource::DynamoDb(table.as_str()))
+        self.signer.may_read(&**self.backend, Resource::DynamoDb(table.as_str()), S3Actions::NONE)
     }
 
     fn may_read_all(&self) -> bool {
-        self.backend.may_read(self.principal, Resource::ALL_DYNAMODB)
+        self.signer.may_read(&**self.backend, Resource::ALL_DYNAMODB, S3Actions::NONE)
     }
 
     fn endpoint(&self) -> &str {
@@ -79,7 +79,7 @@ impl Requester for SignedRequester<'_> {
     }
 
     fn principal(&self) -> String {
-        self.principal.to_string()
+        self.signer.principal().to_string()
     }
 
     fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {

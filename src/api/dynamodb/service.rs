@@ -15,12 +15,13 @@ use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
 use futures_util::future::BoxFuture;
 use quorate_dynamodb::{DecodedRequest, Error, ErrorKind, Operation, REQUEST_TIMEOUT, Session};
+use quorate_frontend::access::S3Actions;
 use quorate_frontend::sigv4::{SignedContent, SignedRequest, Verifier, hex_digest, set_response_date, single_header};
 use quorate_frontend::{
     BodyBudget, BufferKind, CONNECTIONS_MAX, ClientIdentity, HttpMemoryBudget, HttpPeer, HttpTimeouts, NodeItemStore,
     RequestQueue, Router, body, request_record,
 };
-use quorate_protocol::access::AccessLevel;
+use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestId, RequestOutcome};
 
 use crate::cors;
@@ -204,13 +205,16 @@ impl DynamoDbService {
         let buffered = body::read(body, BODY_BYTES_MAX, budget, peer.identity()).await.map_err(body_error)?;
         // `x-amz-content-sha256` is an ordinary header here, so `UNSIGNED-PAYLOAD` cannot exempt a body.
         let payload = hex_digest(&buffered.value);
-        let signed = SignedContent::Request(SignedRequest { head: request, query: &[], payload: &payload });
-        let (principal, _) = self.verifier.verify(&signature, &request.headers, &signed)?;
-        let invocation = parse_invocation(&request.headers, &signature, operation, &payload);
+        let content = SignedContent::Request(SignedRequest { head: request, query: &[], payload: &payload });
+        let (signer, _) = self.verifier.verify(&signature, &request.headers, &content)?;
+        let invocation = parse_invocation(&request.headers, &signature, signer.credential_id(), operation, &payload);
 
-        peer.set_authenticated(&principal);
-        peer.admit_connection(&principal)?;
-        backend.admit_request(&principal)?;
+        signer.identify(peer);
+        // This also covers the operations that name no table.
+        signer.check_session(&**backend, Resource::ALL_DYNAMODB, S3Actions::NONE)?;
+        let principal = signer.principal();
+        peer.admit_connection(principal)?;
+        backend.admit_request(principal)?;
         let client = ClientIdentity::Principal(principal.clone());
         let memory = RequestMemory::reserve(&self.shared.memory, &client, &buffered.value)?;
         // The body is now charged to the principal, so release the charge of the client's address.
@@ -218,7 +222,7 @@ impl DynamoDbService {
         drop(buffered);
         let requester = SignedRequester {
             backend,
-            principal: &principal,
+            signer: &signer,
             source: peer.identity(),
             operation,
             endpoint: single_header(&request.headers, "host")?.unwrap_or_default(),

@@ -34,10 +34,11 @@ pub(crate) fn parse_signature<'a>(headers: &'a HeaderMap, verifier: &Verifier) -
 
 /// Identifies a write by the headers with which the AWS SDKs describe their retries. `payload` is the body's digest.
 ///
-/// An ID that returns with another access key, operation or body belongs to another request.
+/// An ID that returns with another stored credential, operation or body belongs to another request.
 pub(crate) fn parse_invocation(
     headers: &HeaderMap,
     signature: &Signature<'_>,
+    credential_id: &str,
     operation: Operation,
     payload: &str,
 ) -> Option<Invocation> {
@@ -48,7 +49,7 @@ pub(crate) fn parse_invocation(
     let retry = headers.get("amz-sdk-request").and_then(|value| value.to_str().ok()).unwrap_or_default();
     let has_field = |wanted| retry.split(';').any(|field| field.trim() == wanted);
     let attempt = if has_field("attempt=1") { Attempt::First } else { Attempt::Repeat };
-    let parts = [signature.key_id().as_bytes(), id.as_bytes(), operation.name().as_bytes(), payload.as_bytes()];
+    let parts = [credential_id.as_bytes(), id.as_bytes(), operation.name().as_bytes(), payload.as_bytes()];
     let invocation = Invocation::new(&parts, signature.signed_at()?, attempt);
     Some(if has_field("max=1") { invocation.without_retries() } else { invocation })
 }
@@ -63,6 +64,7 @@ impl From<SignatureError> for RequestError {
             }
             SignatureError::AccessKey(failure) => return failure.into(),
             SignatureError::SessionToken => Rejection::UnrecognizedClient,
+            SignatureError::ExpiredSession => Rejection::ExpiredToken,
             SignatureError::MissingAuthorization => Rejection::MissingToken,
             SignatureError::WrongService(_)
             | SignatureError::InvalidScopeDate
@@ -91,7 +93,7 @@ mod tests {
             headers.insert("x-amz-date", "20250720T082640Z".parse().unwrap());
             headers.insert("amz-sdk-invocation-id", id.parse().unwrap());
             let signature = Signature::from_headers(AwsService::DynamoDb, &headers).unwrap();
-            parse_invocation(&headers, &signature, operation, payload)
+            parse_invocation(&headers, &signature, key, operation, payload)
         };
         let request = parse("KEY", "id", Operation::PutItem, "body");
         assert!(request.is_some() && request == parse("KEY", "id", Operation::PutItem, "body"));

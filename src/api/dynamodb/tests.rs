@@ -148,7 +148,7 @@ async fn invalid_headers_are_rejected_before_the_body_is_read() {
         (changed(&|request| *request.method_mut() = Method::PUT), 404, "only POST /"),
         (header("content-type", "application/cbor"), 404, "Content-Type must be"),
         (header("content-encoding", "gzip"), 400, "Content-Encoding is not supported"),
-        (header("x-amz-security-token", "token"), 400, "session tokens"),
+        (header("x-amz-security-token", "token"), 400, "session token"),
         (header("x-amz-date", "20151330T123600Z"), 400, "ISO-8601"),
         (header("x-amz-date", "20150830T123600Z"), 400, "Date in Credential scope"),
         (header("authorization", "Bearer token"), 400, "#IncompleteSignatureException"),

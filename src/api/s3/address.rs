@@ -102,7 +102,7 @@ impl HostNameGuard {
         let absent = || self.absent.lock();
         for (end, _) in host.match_indices('.') {
             let Ok(bucket) = BucketName::new(&host[..end]) else { continue };
-            if absent().get(&bucket).is_some_and(|at| at.elapsed() < ABSENCE_TTL) || !request.caller.may_read(&bucket) {
+            if absent().get(&bucket).is_some_and(|at| at.elapsed() < ABSENCE_TTL) || !request.caller.may_see(&bucket) {
                 continue;
             }
             match request.objects().find_bucket(&bucket).await {

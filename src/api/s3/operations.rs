@@ -5,6 +5,7 @@
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use futures_util::future::BoxFuture;
+use quorate_frontend::access::S3Action;
 
 use crate::address::{ADDRESSING_HINT, S3Address};
 use crate::buckets::{access_block, acl, cors, lifecycle, policy, tags, unconfigured, versioning};
@@ -15,17 +16,17 @@ use crate::query::Query;
 use crate::request::S3Request;
 use crate::{buckets, encryption, lists, multipart, objects};
 
-/// The grant that an S3 operation needs. A copy also needs `read` on the bucket of its source, and the
-/// handlers that could destroy a version ask for `admin` themselves.
+/// The grant that an S3 operation needs, on its bucket or on a folder that contains its target. A copy also needs
+/// `read` on its source, and the handlers that could destroy a version ask for `admin` themselves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AccessRule {
-    /// The principal needs `read` on the bucket.
+    /// The principal needs `read`.
     Read,
     /// Like `Read`, unless the bucket's configuration makes the request public.
     ReadOrPublic,
-    /// The principal needs `write` on the bucket.
+    /// The principal needs `write`.
     Write,
-    /// The principal needs `admin` on the bucket.
+    /// The principal needs `admin`.
     Admin,
     /// Any principal is accepted, and the handler omits the buckets that it cannot read.
     Filtered,
@@ -53,17 +54,19 @@ pub(super) struct Operation {
     /// The query parameter that selects the operation, or an empty string.
     pub(super) subresource: &'static str,
     pub(super) access: AccessRule,
+    /// The actions that a session policy must allow on the target. Options can add others, or replace them.
+    pub(super) actions: &'static [S3Action],
     pub(super) parameters: &'static [&'static str],
     /// Groups of header names. A name that ends with a hyphen is a prefix.
     pub(super) headers: &'static [&'static [&'static str]],
     pub(super) handler: fn(&S3Request) -> BoxFuture<'_, S3Result<Response>>,
 }
 
-/// Defines [`OPERATIONS`] from rows of the form `Name: METHOD Scope "subresource", Rule, handler, [parameters],
-/// [header groups];`.
+/// Defines [`OPERATIONS`] from rows of the form `Name: METHOD Scope "subresource", Rule, [actions], handler,
+/// [parameters], [header groups];`.
 macro_rules! operations {
-    ($($name:ident: $method:ident $scope:ident $subresource:literal, $access:ident, $handler:path,
-        $parameters:expr, [$($headers:expr),*];)*) => {
+    ($($name:ident: $method:ident $scope:ident $subresource:literal, $access:ident, [$($action:ident),*],
+        $handler:path, $parameters:expr, [$($headers:expr),*];)*) => {
         pub(super) static OPERATIONS: &[Operation] = &[$(Operation {
             name: stringify!($name),
             route: concat!("s3 ", stringify!($name)),
@@ -71,6 +74,7 @@ macro_rules! operations {
             scope: Scope::$scope,
             subresource: $subresource,
             access: AccessRule::$access,
+            actions: &[$(S3Action::$action),*],
             parameters: &$parameters,
             headers: &[$($headers),*],
             handler: |request| Box::pin($handler(request)),
@@ -79,96 +83,117 @@ macro_rules! operations {
 }
 
 operations! {
-    GetObject: GET Object "", ReadOrPublic, objects::get, READ_PARAMETERS, [READ_CONDITIONS, READ_OPTIONS];
-    HeadObject: HEAD Object "", ReadOrPublic, objects::head, READ_PARAMETERS, [READ_CONDITIONS, READ_OPTIONS];
-    PutObject: PUT Object "", Write, objects::put, [], [BODY, NEW_OBJECT, STORED, CONDITIONS];
-    PostObject: POST Bucket "", Write, objects::post,
+    GetObject: GET Object "", ReadOrPublic, [GetObject], objects::get, READ_PARAMETERS, [READ_CONDITIONS, READ_OPTIONS];
+    HeadObject: HEAD Object "", ReadOrPublic, [GetObject], objects::head,
+        READ_PARAMETERS, [READ_CONDITIONS, READ_OPTIONS];
+    PutObject: PUT Object "", Write, [PutObject], objects::put, [], [BODY, NEW_OBJECT, STORED, CONDITIONS];
+    PostObject: POST Bucket "", Write, [PutObject], objects::post,
         ["redirect", "success_action_redirect", "success_action_status", "tagging"], [BODY, NEW_OBJECT, STORED];
-    CopyObject: PUT Copy "", Write, objects::copy, [], [SOURCE, NEW_OBJECT, STORED, CONDITIONS, COPY_OPTIONS];
-    DeleteObject: DELETE Object "", Write, objects::delete, ["versionId"], [CONDITIONS];
-    DeleteObjects: POST Bucket "delete", Write, objects::delete_many, [], [BODY];
-    GetObjectTagging: GET Object "tagging", Read, objects::get_tags, ["versionId"], [];
-    PutObjectTagging: PUT Object "tagging", Write, objects::put_tags, ["versionId"], [BODY];
-    DeleteObjectTagging: DELETE Object "tagging", Write, objects::delete_tags, ["versionId"], [];
-    GetObjectAttributes: GET Object "attributes", Read, objects::attributes,
+    CopyObject: PUT Copy "", Write, [PutObject], objects::copy,
+        [], [SOURCE, NEW_OBJECT, STORED, CONDITIONS, COPY_OPTIONS];
+    DeleteObject: DELETE Object "", Write, [DeleteObject], objects::delete, ["versionId"], [CONDITIONS];
+    DeleteObjects: POST Bucket "delete", Write, [], objects::delete_many, [], [BODY];
+    GetObjectTagging: GET Object "tagging", Read, [GetObjectTagging], objects::get_tags, ["versionId"], [];
+    PutObjectTagging: PUT Object "tagging", Write, [PutObjectTagging], objects::put_tags, ["versionId"], [BODY];
+    DeleteObjectTagging: DELETE Object "tagging", Write, [DeleteObjectTagging], objects::delete_tags, ["versionId"], [];
+    GetObjectAttributes: GET Object "attributes", Read, [GetObject, GetObjectAttributes], objects::attributes,
         ["versionId"], [READ_CONDITIONS, &["x-amz-max-parts", objects::ATTRIBUTES, "x-amz-part-number-marker"]];
 
-    ListObjects: GET Bucket "", ReadOrPublic, lists::objects,
+    ListObjects: GET Bucket "", ReadOrPublic, [ListBucket], lists::objects,
         ["delimiter", "encoding-type", "marker", "max-keys", "prefix"], [];
-    ListObjectsV2: GET Bucket "list-type", ReadOrPublic, lists::objects_v2,
+    ListObjectsV2: GET Bucket "list-type", ReadOrPublic, [ListBucket], lists::objects_v2,
         ["continuation-token", "delimiter", "encoding-type", "fetch-owner", "max-keys", "prefix", "start-after"], [];
-    ListObjectVersions: GET Bucket "versions", Read, lists::versions,
+    ListObjectVersions: GET Bucket "versions", Read, [ListBucketVersions], lists::versions,
         ["delimiter", "encoding-type", "key-marker", "max-keys", "prefix", "version-id-marker"], [];
 
-    CreateMultipartUpload: POST Object "uploads", Write, multipart::create,
+    CreateMultipartUpload: POST Object "uploads", Write, [PutObject], multipart::create,
         [], [NEW_OBJECT, STORED, &["x-amz-checksum-algorithm", "x-amz-checksum-type"]];
-    UploadPart: PUT Object "uploadId", Write, multipart::put_part, ["partNumber"], [BODY, ENCRYPTION];
-    UploadPartCopy: PUT Copy "uploadId", Write, multipart::copy_part,
+    UploadPart: PUT Object "uploadId", Write, [PutObject], multipart::put_part, ["partNumber"], [BODY, ENCRYPTION];
+    UploadPartCopy: PUT Copy "uploadId", Write, [PutObject], multipart::copy_part,
         ["partNumber"], [SOURCE, ENCRYPTION, &["x-amz-copy-source-range"]];
-    CompleteMultipartUpload: POST Object "uploadId", Write, multipart::complete,
+    CompleteMultipartUpload: POST Object "uploadId", Write, [PutObject], multipart::complete,
         [], [BODY, CONDITIONS, ENCRYPTION, &["x-amz-mp-object-size"]];
-    AbortMultipartUpload: DELETE Object "uploadId", Write, multipart::abort, [], [];
-    ListParts: GET Object "uploadId", Read, multipart::list_parts, ["max-parts", "part-number-marker"], [];
-    ListMultipartUploads: GET Bucket "uploads", Read, multipart::list_uploads,
+    AbortMultipartUpload: DELETE Object "uploadId", Write, [AbortMultipartUpload], multipart::abort, [], [];
+    ListParts: GET Object "uploadId", Read, [ListMultipartUploadParts], multipart::list_parts,
+        ["max-parts", "part-number-marker"], [];
+    ListMultipartUploads: GET Bucket "uploads", Read, [ListBucketMultipartUploads], multipart::list_uploads,
         ["delimiter", "encoding-type", "key-marker", "max-uploads", "prefix", "upload-id-marker"], [];
 
-    ListBuckets: GET Service "", Filtered, buckets::list, buckets::LIST_PARAMETERS, [];
-    CreateBucket: PUT Bucket "", Write, buckets::create, [], [BODY, ACL, &[access_block::OWNERSHIP]];
-    HeadBucket: HEAD Bucket "", ReadOrPublic, buckets::head, [], [];
-    DeleteBucket: DELETE Bucket "", Write, buckets::delete, [], [];
-    GetBucketLocation: GET Bucket "location", ReadOrPublic, buckets::location, [], [];
+    ListBuckets: GET Service "", Filtered, [ListAllMyBuckets], buckets::list, buckets::LIST_PARAMETERS, [];
+    CreateBucket: PUT Bucket "", Write, [CreateBucket], buckets::create, [], [BODY, ACL, &[access_block::OWNERSHIP]];
+    HeadBucket: HEAD Bucket "", ReadOrPublic, [ListBucket], buckets::head, [], [];
+    DeleteBucket: DELETE Bucket "", Write, [DeleteBucket], buckets::delete, [], [];
+    GetBucketLocation: GET Bucket "location", ReadOrPublic, [GetBucketLocation], buckets::location, [], [];
 
-    GetBucketAcl: GET Bucket "acl", Read, acl::get, [], [];
-    PutBucketAcl: PUT Bucket "acl", Admin, acl::put, [], [BODY, ACL];
-    GetBucketCors: GET Bucket "cors", Read, cors::get, [], [];
-    PutBucketCors: PUT Bucket "cors", Admin, cors::put, [], [BODY];
-    DeleteBucketCors: DELETE Bucket "cors", Admin, cors::delete, [], [];
-    GetBucketPolicy: GET Bucket "policy", Read, policy::get, [], [];
-    PutBucketPolicy: PUT Bucket "policy", Admin, policy::put, [], [BODY];
-    DeleteBucketPolicy: DELETE Bucket "policy", Admin, policy::delete, [], [];
-    GetBucketEncryption: GET Bucket "encryption", Read, encryption::get, [], [];
-    PutBucketEncryption: PUT Bucket "encryption", Admin, encryption::put, [], [BODY];
-    DeleteBucketEncryption: DELETE Bucket "encryption", Admin, encryption::delete, [], [];
-    GetBucketLifecycleConfiguration: GET Bucket "lifecycle", Read, lifecycle::get, [], [];
-    PutBucketLifecycleConfiguration: PUT Bucket "lifecycle", Admin, lifecycle::put,
+    GetBucketAcl: GET Bucket "acl", Read, [GetBucketAcl], acl::get, [], [];
+    PutBucketAcl: PUT Bucket "acl", Admin, [PutBucketAcl], acl::put, [], [BODY, ACL];
+    GetBucketCors: GET Bucket "cors", Read, [GetBucketCors], cors::get, [], [];
+    PutBucketCors: PUT Bucket "cors", Admin, [PutBucketCors], cors::put, [], [BODY];
+    DeleteBucketCors: DELETE Bucket "cors", Admin, [PutBucketCors], cors::delete, [], [];
+    GetBucketPolicy: GET Bucket "policy", Read, [GetBucketPolicy], policy::get, [], [];
+    PutBucketPolicy: PUT Bucket "policy", Admin, [PutBucketPolicy], policy::put, [], [BODY];
+    DeleteBucketPolicy: DELETE Bucket "policy", Admin, [DeleteBucketPolicy], policy::delete, [], [];
+    GetBucketEncryption: GET Bucket "encryption", Read, [GetEncryptionConfiguration], encryption::get, [], [];
+    PutBucketEncryption: PUT Bucket "encryption", Admin, [PutEncryptionConfiguration], encryption::put, [], [BODY];
+    DeleteBucketEncryption: DELETE Bucket "encryption", Admin, [PutEncryptionConfiguration], encryption::delete, [], [];
+    GetBucketLifecycleConfiguration: GET Bucket "lifecycle", Read, [GetLifecycleConfiguration], lifecycle::get, [], [];
+    PutBucketLifecycleConfiguration: PUT Bucket "lifecycle", Admin, [PutLifecycleConfiguration], lifecycle::put,
         [], [BODY, &[lifecycle::TRANSITION_SIZE]];
-    DeleteBucketLifecycle: DELETE Bucket "lifecycle", Admin, lifecycle::delete, [], [];
-    GetBucketPolicyStatus: GET Bucket "policyStatus", Read, policy::status, [], [];
-    GetPublicAccessBlock: GET Bucket "publicAccessBlock", Read, access_block::get, [], [];
-    PutPublicAccessBlock: PUT Bucket "publicAccessBlock", Admin, access_block::put, [], [BODY];
-    DeletePublicAccessBlock: DELETE Bucket "publicAccessBlock", Admin, access_block::delete, [], [];
-    GetBucketOwnershipControls: GET Bucket "ownershipControls", Read, access_block::get_ownership, [], [];
-    PutBucketOwnershipControls: PUT Bucket "ownershipControls", Admin, access_block::put_ownership, [], [BODY];
-    DeleteBucketOwnershipControls: DELETE Bucket "ownershipControls", Admin, access_block::delete_ownership, [], [];
-    GetBucketTagging: GET Bucket "tagging", Read, tags::get, [], [];
-    PutBucketTagging: PUT Bucket "tagging", Admin, tags::put, [], [BODY];
-    DeleteBucketTagging: DELETE Bucket "tagging", Admin, tags::delete, [], [];
-    GetBucketVersioning: GET Bucket "versioning", Read, versioning::get, [], [];
-    PutBucketVersioning: PUT Bucket "versioning", Admin, versioning::put, [], [BODY];
-    GetObjectAcl: GET Object "acl", Read, acl::get_for_object, ["versionId"], [];
-    PutObjectAcl: PUT Object "acl", Write, acl::put_for_object, ["versionId"], [BODY, ACL];
+    DeleteBucketLifecycle: DELETE Bucket "lifecycle", Admin, [PutLifecycleConfiguration], lifecycle::delete, [], [];
+    GetBucketPolicyStatus: GET Bucket "policyStatus", Read, [GetBucketPolicyStatus], policy::status, [], [];
+    GetPublicAccessBlock: GET Bucket "publicAccessBlock", Read, [GetBucketPublicAccessBlock], access_block::get, [], [];
+    PutPublicAccessBlock: PUT Bucket "publicAccessBlock", Admin, [PutBucketPublicAccessBlock], access_block::put,
+        [], [BODY];
+    DeletePublicAccessBlock: DELETE Bucket "publicAccessBlock", Admin, [PutBucketPublicAccessBlock],
+        access_block::delete, [], [];
+    GetBucketOwnershipControls: GET Bucket "ownershipControls", Read, [GetBucketOwnershipControls],
+        access_block::get_ownership, [], [];
+    PutBucketOwnershipControls: PUT Bucket "ownershipControls", Admin, [PutBucketOwnershipControls],
+        access_block::put_ownership, [], [BODY];
+    DeleteBucketOwnershipControls: DELETE Bucket "ownershipControls", Admin, [PutBucketOwnershipControls],
+        access_block::delete_ownership, [], [];
+    GetBucketTagging: GET Bucket "tagging", Read, [GetBucketTagging], tags::get, [], [];
+    PutBucketTagging: PUT Bucket "tagging", Admin, [PutBucketTagging], tags::put, [], [BODY];
+    DeleteBucketTagging: DELETE Bucket "tagging", Admin, [PutBucketTagging], tags::delete, [], [];
+    GetBucketVersioning: GET Bucket "versioning", Read, [GetBucketVersioning], versioning::get, [], [];
+    PutBucketVersioning: PUT Bucket "versioning", Admin, [PutBucketVersioning], versioning::put, [], [BODY];
+    GetObjectAcl: GET Object "acl", Read, [GetObjectAcl], acl::get_for_object, ["versionId"], [];
+    PutObjectAcl: PUT Object "acl", Write, [PutObjectAcl], acl::put_for_object, ["versionId"], [BODY, ACL];
 
-    GetBucketAbac: GET Bucket "abac", Read, unconfigured::get, [], [];
-    GetBucketAccelerateConfiguration: GET Bucket "accelerate", Read, unconfigured::get, [], [];
-    GetBucketLogging: GET Bucket "logging", Read, unconfigured::get, [], [];
-    GetBucketNotificationConfiguration: GET Bucket "notification", Read, unconfigured::get, [], [];
-    GetBucketReplication: GET Bucket "replication", Read, unconfigured::get, [], [];
-    GetBucketRequestPayment: GET Bucket "requestPayment", Read, unconfigured::get, [], [];
-    GetBucketWebsite: GET Bucket "website", Read, unconfigured::get, [], [];
-    GetObjectLockConfiguration: GET Bucket "object-lock", Read, unconfigured::get, [], [];
-    ListBucketAnalyticsConfigurations: GET Bucket "analytics", Read, unconfigured::get, ["id"], [];
-    ListBucketIntelligentTieringConfigurations: GET Bucket "intelligent-tiering", Read, unconfigured::get, ["id"], [];
-    ListBucketInventoryConfigurations: GET Bucket "inventory", Read, unconfigured::get, ["id"], [];
-    ListBucketMetricsConfigurations: GET Bucket "metrics", Read, unconfigured::get, ["id"], [];
-    PutBucketAbac: PUT Bucket "abac", Admin, unconfigured::put, [], [BODY];
-    PutBucketAccelerateConfiguration: PUT Bucket "accelerate", Admin, unconfigured::put, [], [BODY];
-    PutBucketLogging: PUT Bucket "logging", Admin, unconfigured::put, [], [BODY];
-    PutBucketNotificationConfiguration: PUT Bucket "notification", Admin, unconfigured::put, [], [BODY];
-    PutBucketRequestPayment: PUT Bucket "requestPayment", Admin, unconfigured::put, [], [BODY];
-    DeleteBucketReplication: DELETE Bucket "replication", Admin, unconfigured::delete, [], [];
-    DeleteBucketWebsite: DELETE Bucket "website", Admin, unconfigured::delete, [], [];
-    GetObjectLegalHold: GET Object "legal-hold", Read, unconfigured::object_lock, ["versionId"], [];
-    GetObjectRetention: GET Object "retention", Read, unconfigured::object_lock, ["versionId"], [];
+    GetBucketAbac: GET Bucket "abac", Read, [GetBucketAbac], unconfigured::get, [], [];
+    GetBucketAccelerateConfiguration: GET Bucket "accelerate", Read, [GetAccelerateConfiguration], unconfigured::get,
+        [], [];
+    GetBucketLogging: GET Bucket "logging", Read, [GetBucketLogging], unconfigured::get, [], [];
+    GetBucketNotificationConfiguration: GET Bucket "notification", Read, [GetBucketNotification], unconfigured::get,
+        [], [];
+    GetBucketReplication: GET Bucket "replication", Read, [GetReplicationConfiguration], unconfigured::get, [], [];
+    GetBucketRequestPayment: GET Bucket "requestPayment", Read, [GetBucketRequestPayment], unconfigured::get, [], [];
+    GetBucketWebsite: GET Bucket "website", Read, [GetBucketWebsite], unconfigured::get, [], [];
+    GetObjectLockConfiguration: GET Bucket "object-lock", Read, [GetBucketObjectLockConfiguration], unconfigured::get,
+        [], [];
+    ListBucketAnalyticsConfigurations: GET Bucket "analytics", Read, [GetAnalyticsConfiguration], unconfigured::get,
+        ["id"], [];
+    ListBucketIntelligentTieringConfigurations: GET Bucket "intelligent-tiering", Read,
+        [GetIntelligentTieringConfiguration], unconfigured::get, ["id"], [];
+    ListBucketInventoryConfigurations: GET Bucket "inventory", Read, [GetInventoryConfiguration], unconfigured::get,
+        ["id"], [];
+    ListBucketMetricsConfigurations: GET Bucket "metrics", Read, [GetMetricsConfiguration], unconfigured::get,
+        ["id"], [];
+    PutBucketAbac: PUT Bucket "abac", Admin, [PutBucketAbac], unconfigured::put, [], [BODY];
+    PutBucketAccelerateConfiguration: PUT Bucket "accelerate", Admin, [PutAccelerateConfiguration], unconfigured::put,
+        [], [BODY];
+    PutBucketLogging: PUT Bucket "logging", Admin, [PutBucketLogging], unconfigured::put, [], [BODY];
+    PutBucketNotificationConfiguration: PUT Bucket "notification", Admin, [PutBucketNotification], unconfigured::put,
+        [], [BODY];
+    PutBucketRequestPayment: PUT Bucket "requestPayment", Admin, [PutBucketRequestPayment], unconfigured::put,
+        [], [BODY];
+    DeleteBucketReplication: DELETE Bucket "replication", Admin, [PutReplicationConfiguration], unconfigured::delete,
+        [], [];
+    DeleteBucketWebsite: DELETE Bucket "website", Admin, [DeleteBucketWebsite], unconfigured::delete, [], [];
+    GetObjectLegalHold: GET Object "legal-hold", Read, [GetObjectLegalHold], unconfigured::object_lock,
+        ["versionId"], [];
+    GetObjectRetention: GET Object "retention", Read, [GetObjectRetention], unconfigured::object_lock,
+        ["versionId"], [];
 }
 
 const READ_PARAMETERS: [&str; 8] = [

@@ -69,7 +69,7 @@ pub(super) fn parse_invocation(
     let retry = header_text(headers, "amz-sdk-request").unwrap_or_default();
     let has_field = |wanted| retry.split(';').any(|field| field.trim() == wanted);
     let attempt = if has_field("attempt=1") { Attempt::First } else { Attempt::Repeat };
-    let invocation = Invocation::new(caller.key_id()?, id.as_bytes(), attempt).scoped(operation.as_bytes());
+    let invocation = Invocation::new(caller.credential_id()?, id.as_bytes(), attempt).scoped(operation.as_bytes());
     // The only attempt of a request is no duplicate, however late it is.
     Some(invocation.with_signature_time(signed_at.filter(|_| !has_field("max=1"))))
 }

@@ -113,10 +113,13 @@ pub enum GatedFix {
     OfferedPuts,
     /// A DynamoDB write bases its index entries on a guess. The readers of release 0.5 could delete those as dead.
     GuessedEntries,
+    /// The access policy and the settings have entries for folders, bucket patterns, web identities and public access.
+    /// All nodes also understand session tokens and TLS statements.
+    SharedCluster,
 }
 
 impl GatedFix {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Witness,
         Self::LastTouch,
         Self::ForwardedDeadline,
@@ -128,6 +131,7 @@ impl GatedFix {
         Self::ReservedExtents,
         Self::OfferedPuts,
         Self::GuessedEntries,
+        Self::SharedCluster,
     ];
 
     /// Returns the level whose formats the fix needs.
@@ -151,6 +155,7 @@ impl GatedFix {
             Self::ReservedExtents => "an object of up to 16 MiB is stored in fewer rounds",
             Self::OfferedPuts => "a put takes one round",
             Self::GuessedEntries => "a write to a table with an index takes one round less",
+            Self::SharedCluster => "folder grants, limits for teams and temporary credentials can be used",
         }
     }
 }

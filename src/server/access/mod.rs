@@ -1,8 +1,9 @@
 //! Enforcement of the access policy on the node that receives a request. Members trust each other's checks.
 //!
 //! Every request on every protocol passes through [`AccessControl::allows`], so a change of the policy applies to open
-//! connections. Each thread caches the current [`GrantIndex`]. A check costs one atomic load and a lookup,
-//! without a lock, an allocation or a write to shared memory.
+//! connections. A session policy can only [narrow](quorate_frontend::access) that decision. Each thread caches the
+//! current [`GrantIndex`]. A check costs one atomic load and a lookup, without a lock, an allocation or a write to
+//! shared memory.
 //!
 //! The policy on the disk of a restarted node may lack recent changes. Until the node has merged the policies of a
 //! majority of the members, its denials are retryable, so that clients try another node. For the first few seconds of
@@ -17,7 +18,7 @@ use parking_lot::RwLock;
 use quorate_frontend::RateLimitedLog;
 use quorate_pki::Role;
 use quorate_pki::secrets::hash_token;
-use quorate_protocol::access::{AccessKey, AccessLevel, AccessPolicy, AccessSecret, GrantIndex, Resource};
+use quorate_protocol::access::{AccessKey, AccessLevel, AccessPolicy, GrantIndex, Resource, SigningCredential};
 use quorate_protocol::control::PolicyStatus;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -112,8 +113,9 @@ impl AccessControl {
             let allowed = self.allows(role, resource, level).then_some(());
             return allowed.ok_or_else(|| self.deny(resource.describe_denial(name, level)));
         }
-        self.check(|| {
-            self.allows(role, resource, level).then_some(()).ok_or_else(|| resource.describe_denial(name, level))
+        self.check(|| match self.allows(role, resource, level) {
+            true => Ok(()),
+            false => Err(self.current.read().1.describe_denial(name, resource, level)),
         })
     }
 
@@ -125,17 +127,19 @@ impl AccessControl {
         })
     }
 
-    /// Returns the principal and the secret of an S3 access key. A production node refuses a weak key, which it has if
-    /// its data directory is from a development cluster.
-    pub(crate) fn access_key(&self, id: &str, now: WallTime, mode: NodeMode) -> Result<(Role, AccessSecret), Failure> {
-        self.check(|| match self.policy().access_key(id, now) {
-            Some((_, secret)) if !mode.is_development() && AccessKey::check_strength(id, secret).is_err() => {
-                Err("the access key is valid only in `quorate dev`; create one with `quorate access key add`".into())
-            }
-            Some((principal, secret)) => Ok((Role::Client(principal.into()), secret.clone())),
-            None => {
-                Err("the access key does not exist, has expired or was revoked; see `quorate access key list`".into())
-            }
+    /// Returns an S3 access key.
+    pub(crate) fn access_key(&self, id: &str, now: WallTime, mode: NodeMode) -> Result<SigningCredential, Failure> {
+        self.check(|| {
+            let missing = "the access key does not exist, has expired or was revoked; see `quorate access key list`";
+            require_strength(self.current.read().0.access_key(id, now).ok_or(missing)?, mode)
+        })
+    }
+
+    /// Returns an access key or a trust rule that can have sessions.
+    pub(crate) fn session_parent(&self, id: &str, now: WallTime, mode: NodeMode) -> Result<SigningCredential, Failure> {
+        self.check(|| {
+            let missing = "the access key or trust rule of the session does not exist, has expired or was revoked";
+            require_strength(self.current.read().0.session_parent(id, now).ok_or(missing)?, mode)
         })
     }
 
@@ -145,7 +149,7 @@ impl AccessControl {
     }
 
     /// Runs a lookup in the policy, and turns its error message into a denial.
-    fn check<T>(&self, lookup: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
+    pub(crate) fn check<T>(&self, lookup: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
         // Read this first, so that a final denial is never based on the policy from before the synchronization.
         let is_synchronized = self.is_synchronized();
         if !is_synchronized && self.is_suspended() {
@@ -164,12 +168,21 @@ impl AccessControl {
         })
     }
 
+    /// Counts and logs a denial.
     #[cold]
-    fn deny(&self, reason: String) -> Failure {
+    pub(crate) fn deny(&self, reason: String) -> Failure {
         self.denials.fetch_add(1, Ordering::Relaxed);
         if let Some(count) = self.denial_log.record() {
             tracing::warn!(count, latest = reason, "denied requests");
         }
         Failure::new(FailureCode::NotAllowed, reason)
     }
+}
+
+/// Refuses a weak key on a production node, which has one if its data directory is from a development cluster.
+fn require_strength(credential: SigningCredential, mode: NodeMode) -> Result<SigningCredential, String> {
+    if !mode.is_development() && AccessKey::check_strength(&credential.id, &credential.secret).is_err() {
+        return Err("the access key is valid only in `quorate dev`; create one with `quorate access key add`".into());
+    }
+    Ok(credential)
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use quorate_config::server::DynamoDbConfig;
 use quorate_dynamodb_http::DynamoDbShared;
 use quorate_frontend::{
     BoundSocket, BufferKind, Listener, ListenerOptions, ListenerResources as _, PollCounter, Service, TlsSource,
@@ -18,8 +19,10 @@ use quorate_frontend::{
 };
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
+use quorate_protocol::wire::ClientInterface;
 use quorate_protocol::wire::NodeComponent;
 use quorate_s3::S3Shared;
+use quorate_sts::StsService;
 use tokio::sync::{oneshot, watch};
 
 use super::monitor::NodeMonitor;
@@ -78,12 +81,14 @@ impl HttpThread {
             NodeMode::Development { second_s3_port } => second_s3_port,
             NodeMode::Production => None,
         };
+        let account = config.dynamodb.as_ref().map_or(DynamoDbConfig::ACCOUNT_DEFAULT, |config| &config.account);
+        let sts = StsService::new(handles.backend.clone(), account);
         if let Some(config) = &config.s3 {
             let tls = tls_source("S3", config.listen, &config.tls, &cx.credentials, handles.certificates.s3.clone())?;
             let health = handles.health.clone();
             let is_node_ready = is_ready();
             let can_serve = Box::new(move || is_node_ready() && !health.state().has_fault(NodeComponent::ChunkDisk));
-            let router = s3.router(can_serve);
+            let router = sts.router(s3.router(can_serve), ClientInterface::S3);
             for address in with_second_port(config.listen, second_s3_port) {
                 let socket = BoundSocket::tcp(address, tls.clone(), "[s3] listen")?;
                 let header_memory = handles.backend.memory_budget(BufferKind::S3Headers);
@@ -93,7 +98,7 @@ impl HttpThread {
         if let Some(config) = &config.dynamodb {
             let certificate = handles.certificates.dynamodb.clone();
             let tls = tls_source("DynamoDB", config.listen, &config.tls, &cx.credentials, certificate)?;
-            let router = dynamodb.router(is_ready());
+            let router = sts.router(dynamodb.router(is_ready()), ClientInterface::DynamoDb);
             for address in with_second_port(config.listen, second_s3_port.map(|port| port + 1)) {
                 let socket = BoundSocket::tcp(address, tls.clone(), "[dynamodb] listen")?;
                 let header_memory = handles.backend.memory_budget(BufferKind::DynamoDbHeaders);

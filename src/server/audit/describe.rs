@@ -212,6 +212,8 @@ fn policy_entries(policy: &AccessPolicy) -> impl Iterator<Item = Action> {
         let (add, revoke) = match CredentialKind::of_id(id) {
             CredentialKind::Token => ("access.token.add", "access.token.revoke"),
             CredentialKind::Key => ("access.key.add", "access.key.revoke"),
+            CredentialKind::Issuer => ("access.issuer.add", "access.issuer.revoke"),
+            CredentialKind::Trust => ("access.trust.add", "access.trust.revoke"),
         };
         let Some(credential) = credential else { return Action::new(revoke, id) };
         let expires = credential.expires().map_or_default(|time| format!(" expires={}", format_time(time)));

@@ -443,7 +443,7 @@ impl DevRunner<'_> {
         let existing = policy
             .credentials()
             .filter(|(_, credential)| credential.principal == principal)
-            .find_map(|(id, _)| AccessKey::new(id.to_owned(), policy.access_key(id, now)?.1.clone()).ok());
+            .find_map(|(id, _)| AccessKey::new(id.to_owned(), policy.access_key(id, now)?.secret).ok());
         let first = if let Some(key) = self.options.keys.first().cloned().or(existing) {
             key
         } else {

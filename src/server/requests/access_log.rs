@@ -62,7 +62,7 @@ impl AccessLog {
         buffer.lines.extend_from_slice(&line);
     }
 
-    /// Only the reason needs to be encoded as JSON. All other texts are names that were validated, or constants.
+    /// Only the reason and the session are encoded as JSON. All other texts are validated names or constants.
     fn format(&self, line: &mut Vec<u8>, record: &RequestRecord, now: WallTime) -> io::Result<()> {
         let RequestRecord { id, client, method, operation, bytes_in, bytes_out, .. } = record;
         let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(now.as_millis()));
@@ -81,6 +81,13 @@ impl AccessLog {
         write!(line, r#"","elapsed_us":{micros},"bytes_in":{bytes_in},"bytes_out":{bytes_out}"#)?;
         if let Some(traceparent) = &record.traceparent {
             write!(line, r#","traceparent":"{traceparent}""#)?;
+        }
+        if let Some(session) = &record.session {
+            let subject = session.subject.as_ref().map(|subject| ("subject", subject.as_str()));
+            for (name, text) in [("parent", &*session.parent), ("session", &session.name)].into_iter().chain(subject) {
+                write!(line, r#","{name}":"#)?;
+                serde_json::to_writer(&mut *line, text)?;
+            }
         }
         if !record.reason().is_empty() {
             line.extend_from_slice(br#","reason":"#);

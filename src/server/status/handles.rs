@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_frontend::access::SessionCache;
 use quorate_pki::ReloadableCredentials;
 use quorate_storage::{CompactionControl, SharedStats};
 
@@ -74,6 +75,7 @@ impl NodeHandles {
             peers: peers.clone(),
             limits: limits.clone(),
             access: access.clone(),
+            sessions: SessionCache::default(),
             quotas: quotas.clone(),
             auditor: auditor.clone(),
             requests: requests.clone(),

@@ -87,6 +87,10 @@ impl SignedRequest<'_> {
 
 /// Hashes the words of a header value with single spaces between them.
 fn hash_header_value(hasher: &mut Context, service: AwsService, value: &[u8]) {
+    // Most values are one word, and a session token is a long one. This loop has no branch, so it is vectorized.
+    if value.iter().fold(true, |is_word, byte| is_word & byte.is_ascii_graphic()) {
+        return hasher.update(value);
+    }
     let add_word = |(index, word): (usize, &[u8])| {
         if index > 0 {
             hasher.update(b" ");

@@ -1,4 +1,4 @@
-//! Verification of AWS's signatures, for the S3 and DynamoDB APIs: version 4, and version 2 in URLs and forms.
+//! Verification of AWS's signatures, for S3, DynamoDB and STS: version 4, and version 2 in URLs and forms.
 //!
 //! 1. A constructor of [`Signature`] parses the signature of a header, a URL or a form.
 //! 2. [`Verifier::verify`] makes every check that does not depend on where the signature was found.
@@ -48,6 +48,8 @@ pub enum AwsService {
     S3,
     /// The DynamoDB API.
     DynamoDb,
+    /// The Security Token Service.
+    Sts,
 }
 
 impl AwsService {
@@ -55,6 +57,7 @@ impl AwsService {
         match self {
             Self::S3 => "s3",
             Self::DynamoDb => "dynamodb",
+            Self::Sts => "sts",
         }
     }
 }
@@ -107,8 +110,13 @@ pub enum SignatureError {
     TooNew { signed_at: SystemTime, now: SystemTime },
     #[error("Request has expired")]
     Expired,
-    #[error("session tokens (X-Amz-Security-Token) are not supported by Quorate; unset AWS_SESSION_TOKEN")]
+    #[error(
+        "the session token (X-Amz-Security-Token) is malformed, was revoked, or belongs to another access key or \
+         cluster; start a new session, or unset AWS_SESSION_TOKEN to use a permanent key"
+    )]
     SessionToken,
+    #[error("The provided token has expired; start a new session")]
+    ExpiredSession,
     #[error(transparent)]
     AccessKey(Failure),
     #[error(
@@ -229,12 +237,6 @@ impl<'a> Signature<'a> {
             signed_headers,
             ..Self::version4(service, credential, date, Some(Duration::from_secs(seconds)), hex)?
         })
-    }
-
-    /// Returns the ID of the access key that the signature names.
-    #[must_use]
-    pub const fn key_id(&self) -> &'a str {
-        self.key_id
     }
 
     /// Returns the time of the signature by its client's clock, unless the date is invalid.

@@ -10,13 +10,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hex::FromHex as _;
 use parking_lot::RwLock;
-use quorate_pki::Role;
-use quorate_protocol::access::AccessSecret;
+use quorate_protocol::access::{AccessSecret, SigningCredential};
 
 use super::{
     AwsService, SESSION_TOKEN, SKEW_MAX, Scope, Signature, SignatureError, SignedRequest, parse_date, to_system_time,
 };
 use crate::Authenticator;
+use crate::access::{Session, Signer, TOKEN_PREFIX};
 
 /// Maximum number of cached signing keys. A client needs a new one each day, and a miss costs four HMACs.
 pub(super) const SIGNING_KEYS_MAX: usize = 1024;
@@ -29,11 +29,17 @@ pub enum SignedContent<'a> {
     Text(&'a [u8]),
 }
 
-/// The only way from a [`Signature`] to its principal.
+/// The access key that a signature names.
+enum NamedKey {
+    Permanent(SigningCredential),
+    Temporary(Arc<Session>),
+}
+
+/// The only way from a [`Signature`] to its [`Signer`].
 #[derive(Debug)]
 pub struct Verifier {
     backend: Arc<dyn Authenticator>,
-    /// The signing keys of recent requests, by credential.
+    /// The signing keys of recent requests with permanent keys, by credential.
     ///
     /// A cached key is used only if the access policy still has the secret from which it was derived, so it cannot
     /// outlive a revocation. Only a valid signature adds a key, so a sender without one cannot evict any.
@@ -52,22 +58,28 @@ impl Verifier {
         self.find_key(signature, headers).map(drop)
     }
 
-    /// Checks that `signature` is valid now, and that its access key made it for `content`. Returns the principal and
+    /// Checks that `signature` is valid now, and that its access key made it for `content`. Returns the signer and
     /// the signing key. `headers` must include those that were sent as parameters or form fields.
     pub fn verify(
         &self,
         signature: &Signature<'_>,
         headers: &HeaderMap,
         content: &SignedContent<'_>,
-    ) -> Result<(Role, SigningKey), SignatureError> {
-        let (principal, secret) = self.find_key(signature, headers)?;
+    ) -> Result<(Signer, SigningKey), SignatureError> {
+        let named = self.find_key(signature, headers)?;
+        let (signer, secret) = match &named {
+            NamedKey::Permanent(credential) => (Signer::new(credential, None), &credential.secret),
+            NamedKey::Temporary(session) => (Signer::new(session.parent(), Some(session.clone())), session.secret()),
+        };
+        let signing_key = |scope: &Scope<'_>, is_signer: &dyn Fn(&SigningKey) -> bool| match &named {
+            NamedKey::Permanent(_) => self.signing_key(scope, secret, is_signer),
+            NamedKey::Temporary(session) => Some(session.signing_key(scope.text)).filter(is_signer),
+        };
         let key = match (&signature.scope, content) {
             (Some(scope), SignedContent::Request(request)) => {
-                self.signing_key(scope, &secret, &|key| request.matches(signature, scope, key))
+                signing_key(scope, &|key| request.matches(signature, scope, key))
             }
-            (Some(scope), SignedContent::Text(text)) => {
-                self.signing_key(scope, &secret, &|key| key.verify(text, signature.encoded))
-            }
+            (Some(scope), SignedContent::Text(text)) => signing_key(scope, &|key| key.verify(text, signature.encoded)),
             (None, SignedContent::Text(text)) => {
                 let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.expose().as_bytes());
                 let tag = STANDARD.decode(signature.encoded).unwrap_or_default();
@@ -75,14 +87,11 @@ impl Verifier {
             }
             (None, SignedContent::Request(_)) => None,
         };
-        Ok((principal, key.ok_or(SignatureError::Mismatch)?))
+        Ok((signer, key.ok_or(SignatureError::Mismatch)?))
     }
 
-    /// Returns the principal and the secret of the access key, if a signature with these claims may use it now.
-    fn find_key(&self, signature: &Signature<'_>, headers: &HeaderMap) -> Result<(Role, AccessSecret), SignatureError> {
-        if headers.get_all(SESSION_TOKEN).iter().any(|token| !token.is_empty()) && !self.backend.is_development() {
-            return Err(SignatureError::SessionToken);
-        }
+    /// Returns the access key, if a signature with these claims may use it now.
+    fn find_key(&self, signature: &Signature<'_>, headers: &HeaderMap) -> Result<NamedKey, SignatureError> {
         let now = to_system_time(self.backend.now());
         if let Some(scope) = &signature.scope {
             validate_scope(scope, signature.service, now)?;
@@ -90,7 +99,17 @@ impl Verifier {
         if signature.expires.is_some_and(|expires| expires < now) {
             return Err(SignatureError::Expired);
         }
-        self.backend.access_key(signature.key_id).map_err(SignatureError::AccessKey)
+        // Test suites send emulators a placeholder, or the token of a developer's real account.
+        let is_ignored = |token: &[u8]| {
+            token.is_empty() || self.backend.is_development() && !token.starts_with(TOKEN_PREFIX.as_bytes())
+        };
+        let mut tokens = headers.get_all(SESSION_TOKEN).iter().filter(|token| !is_ignored(token.as_bytes()));
+        let key_id = signature.key_id;
+        match (tokens.next(), tokens.next()) {
+            (None, _) => self.backend.access_key(key_id).map(NamedKey::Permanent).map_err(SignatureError::AccessKey),
+            (Some(token), None) => Session::find(&*self.backend, token.as_bytes(), key_id).map(NamedKey::Temporary),
+            (Some(_), Some(_)) => Err(SignatureError::SessionToken),
+        }
     }
 
     /// Returns the key for `scope`, if it `is_signer`.
@@ -151,7 +170,7 @@ pub struct SigningKey(Arc<hmac::Key>);
 
 impl SigningKey {
     /// Derives the key for `scope`, which has the form `DATE/REGION/SERVICE/aws4_request`.
-    pub(super) fn derive(secret: &AccessSecret, scope: &str) -> Self {
+    pub(crate) fn derive(secret: &AccessSecret, scope: &str) -> Self {
         let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
         let root = key(format!("AWS4{}", secret.expose()).as_bytes());
         Self(Arc::new(scope.split('/').fold(root, |parent, part| key(hmac::sign(&parent, part.as_bytes()).as_ref()))))

@@ -59,7 +59,7 @@ pub(crate) async fn verify_form(
         Err(SignatureError::Expired) => {
             return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy expired."));
         }
-        verified => Some((signature.key_id().to_owned(), verified?.0)),
+        verified => Some(verified?.0),
     };
 
     let bucket = address.bucket.as_ref().expect("PostObject is routed only for a bucket").to_string();

@@ -1,7 +1,8 @@
 //! Authentication and authorization of S3 requests.
 //!
 //! A denial does not reveal whether a bucket, object or upload exists, unless anyone may list the bucket. The bucket's
-//! configuration is consulted only for a read whose sender has no grant.
+//! configuration is consulted only for a read whose sender has no grant. Public access replaces the grants, but not the
+//! session policy.
 
 mod aws_chunked;
 mod form;
@@ -9,6 +10,7 @@ mod form_policy;
 mod payload;
 mod presigned_v2;
 mod public;
+mod required_access;
 mod signature;
 #[cfg(test)]
 mod tests;
@@ -17,20 +19,20 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use quorate_frontend::access::{Access, S3Actions, Signer};
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
-use quorate_frontend::sigv4::SignatureError;
 use quorate_frontend::{ClientIdentity, HttpPeer};
-use quorate_model::objects::{BucketAcl, BucketName};
-use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_model::objects::BucketName;
+use quorate_protocol::access::Resource;
 use quorate_protocol::wire::{Failure, FailureCode};
 
 pub(super) use self::aws_chunked::{Trailers, decoder_bytes_max};
 pub(super) use self::form::verify_form;
 use self::public::PublicAccess;
+use self::required_access::RequiredAccess;
+pub(super) use self::required_access::object_access;
 pub(super) use self::signature::{copy_query_headers, join_repeated_headers, verify_request};
 use crate::address::S3Address;
-use crate::buckets::acl::canned_acl;
 use crate::buckets::audit_action;
 use crate::encryption;
 use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error};
@@ -52,11 +54,17 @@ pub(super) fn unsigned() -> S3Error {
 pub(super) struct S3Caller {
     shared: Arc<S3Shared>,
     source: ClientIdentity,
-    /// The access key ID and the principal, or `None` for an anonymous request.
-    signer: Option<(String, Role)>,
-    grants: Vec<(BucketName, AccessLevel)>,
-    /// The permission that takes the place of `grants`, if the sender lacks them.
+    /// `None` for an anonymous request.
+    signed: Option<Arc<SignedAccess>>,
+    /// The permission that takes the place of the grants, if the sender lacks them.
     public: Option<PublicAccess>,
+}
+
+/// The sender of a signed request, and the access that the request needs.
+#[derive(Debug)]
+struct SignedAccess {
+    signer: Signer,
+    required: RequiredAccess,
 }
 
 impl S3Caller {
@@ -64,24 +72,26 @@ impl S3Caller {
     pub(super) async fn authorize_request(
         shared: &Arc<S3Shared>,
         peer: &HttpPeer,
-        signer: Option<(String, Role)>,
+        signer: Option<Signer>,
         headers: &HeaderMap,
         operation: &Operation,
         address: &S3Address,
         query: &Query,
     ) -> S3Result<Self> {
-        let mut caller =
-            Self { shared: shared.clone(), source: peer.identity().clone(), signer, grants: Vec::new(), public: None };
-        if let Some((_, principal)) = &caller.signer {
-            peer.set_authenticated(principal);
+        let mut caller = Self { shared: shared.clone(), source: peer.identity().clone(), signed: None, public: None };
+        let mut may_read = false;
+        if let Some(signer) = signer {
+            signer.identify(peer);
             // The holders of presigned links and forms must not keep out the owner of the key.
             let is_owner = headers.contains_key("authorization");
-            peer.admit_connection((principal, is_owner)).map_err(quota_error)?;
-            caller.grants = required_grants(operation, address, headers)?;
+            peer.admit_connection((signer.principal(), is_owner)).map_err(quota_error)?;
+            let required = RequiredAccess::of(operation, address, query, headers)?;
+            let Access { resource, actions, .. } = required.target();
+            may_read =
+                operation.access == AccessRule::ReadOrPublic && signer.may_read(&*shared.backend, resource, actions);
+            caller.signed = Some(Arc::new(SignedAccess { signer, required }));
         }
-        if let (AccessRule::ReadOrPublic, Some(bucket)) = (operation.access, &address.bucket)
-            && !caller.may_read(bucket)
-        {
+        if operation.access == AccessRule::ReadOrPublic && !may_read {
             caller.public = match PublicAccess::find(shared, operation, address, query).await {
                 // Grants are checked without a quorum, so a principal still learns which one it lacks.
                 Err(_) if !caller.is_anonymous() => None,
@@ -94,38 +104,61 @@ impl S3Caller {
 
     /// Counts the request toward the rate quota of its principal.
     pub(super) fn admit(&self) -> S3Result<()> {
-        let Some((_, principal)) = &self.signer else { return Ok(()) };
-        self.shared.backend.admit_request(principal).map_err(quota_error)
+        let Some(signer) = self.signer() else { return Ok(()) };
+        self.shared.backend.admit_request(signer.principal()).map_err(quota_error)
     }
 
-    /// Checks that the access key and the grants or the public access are still valid. Transfers repeat this for every
+    fn signer(&self) -> Option<&Signer> {
+        self.signed.as_ref().map(|signed| &signed.signer)
+    }
+
+    /// Checks that the credential and the grants or the public access are still valid. Transfers repeat this for every
     /// piece of data, so that a revocation also ends the transfers in progress.
     pub(super) async fn authorize(&self) -> S3Result<()> {
-        if let Some((key_id, _)) = &self.signer {
-            self.shared.backend.access_key(key_id).map_err(SignatureError::AccessKey)?;
-        }
-        if let Some(public) = &self.public {
-            return public.renew(&self.shared).await;
-        }
-        self.check_grants()
+        self.signer().map(|signer| signer.renew(&*self.shared.backend)).transpose()?;
+        let Some(public) = &self.public else { return self.check_grants() };
+        self.check_session()?;
+        public.renew(&self.shared).await
     }
 
     fn check_grants(&self) -> S3Result<()> {
-        let (_, principal) = self.signer.as_ref().ok_or_else(unsigned)?;
-        self.grants.iter().try_for_each(|(bucket, level)| {
-            let result = self.shared.backend.authorize(principal, Resource::bucket(bucket.as_str()), *level);
-            result.map_err(|failure| refusal(S3ErrorCode::AccessDenied, failure))
-        })
+        let required = &self.signed.as_ref().ok_or_else(unsigned)?.required;
+        match required.target() {
+            // The handler of `ListBuckets` checks the grants on each bucket.
+            Access { resource: Resource::Everything, .. } => self.check_session(),
+            target => std::iter::once(target).chain(required.source()).try_for_each(|access| self.require(access)),
+        }
     }
 
-    /// Fails unless the sender has `admin` on `bucket`, which it needs in order to do `action`.
-    pub(super) fn require_admin(&self, bucket: &BucketName, action: &str) -> S3Result<()> {
-        let (_, principal) = self.signer.as_ref().ok_or_else(unsigned)?;
-        let result = self.shared.backend.authorize(principal, Resource::bucket(bucket.as_str()), AccessLevel::Admin);
-        result.map_err(|failure| {
-            let error = refusal(S3ErrorCode::AccessDenied, failure);
-            S3Error { message: format!("cannot {action}: {}", error.message), ..error }
-        })
+    /// Checks the session policy of a request that needs no grant.
+    fn check_session(&self) -> S3Result<()> {
+        let Some(SignedAccess { signer, required }) = self.signed.as_deref() else { return Ok(()) };
+        let Access { resource, actions, .. } = required.target();
+        let result = signer.check_session(&*self.shared.backend, resource, actions);
+        result.map_err(|failure| refusal(S3ErrorCode::AccessDenied, failure))
+    }
+
+    /// Fails unless the sender has `access`, which the head of the request does not show.
+    pub(super) fn require(&self, access: Access<'_>) -> S3Result<()> {
+        let result = self.signer().ok_or_else(unsigned)?.authorize(&*self.shared.backend, access);
+        result.map_err(|failure| refusal(S3ErrorCode::AccessDenied, failure))
+    }
+
+    /// Fails unless the sender may also use `actions` on the target of the request.
+    pub(super) fn require_actions(&self, actions: impl Into<S3Actions>) -> S3Result<()> {
+        let target = self.signed.as_ref().ok_or_else(unsigned)?.required.target();
+        self.require(Access { actions: actions.into(), ..target })
+    }
+
+    /// Like [`Self::require`], with an error that names the `purpose` for which the request needs more than usual.
+    pub(super) fn require_for(&self, access: Access<'_>, purpose: &str) -> S3Result<()> {
+        let result = self.require(access);
+        result.map_err(|error| S3Error { message: format!("cannot {purpose}: {}", error.message), ..error })
+    }
+
+    /// Returns the source of a copy, as it was authorized.
+    pub(super) fn copy_source(&self) -> Option<&CopySource> {
+        self.signed.as_ref()?.required.source.as_ref()
     }
 
     /// Filters the options of a request, and refuses those that this node or this sender cannot use.
@@ -174,12 +207,12 @@ impl S3Caller {
     }
 
     pub(super) const fn is_anonymous(&self) -> bool {
-        self.signer.is_none()
+        self.signed.is_none()
     }
 
-    /// Returns the ID of the access key that signed the request.
-    pub(super) fn key_id(&self) -> Option<&str> {
-        self.signer.as_ref().map(|(key_id, _)| key_id.as_str())
+    /// Returns the ID of the access key that signed the request, or of the parent of its session.
+    pub(super) fn credential_id(&self) -> Option<&str> {
+        self.signer().map(Signer::credential_id)
     }
 
     /// Records a denied operation in the audit log, if it is administrative and signed.
@@ -195,15 +228,19 @@ impl S3Caller {
         }
     }
 
-    /// Returns whether the principal may read `bucket`, without counting a denial.
-    pub(super) fn may_read(&self, bucket: &BucketName) -> bool {
-        let Some((_, principal)) = &self.signer else { return false };
-        self.shared.backend.may_read(principal, Resource::bucket(bucket.as_str()))
+    /// Returns whether the sender may read `resource` with `actions`, without counting a denial.
+    pub(super) fn may_read(&self, resource: Resource<'_>, actions: S3Actions) -> bool {
+        self.signer().is_some_and(|signer| signer.may_read(&*self.shared.backend, resource, actions))
+    }
+
+    /// Returns whether the sender may use some part of `bucket`, and may therefore learn that it exists.
+    pub(super) fn may_see(&self, bucket: &BucketName) -> bool {
+        self.may_read(Resource::BucketPart(bucket.as_str()), S3Actions::NONE)
     }
 
     /// Starts an administrative action of this sender, for the audit log.
     pub(super) fn start_action(&self, name: &'static str, bucket: &str) -> PendingActions {
-        let (_, principal) = self.signer.as_ref().expect("anonymous requests can only read");
+        let principal = self.signer().expect("anonymous requests can only read").principal();
         let actions = vec![Action::new(name, bucket)];
         PendingActions::start(self.shared.backend.clone(), principal, self.source.to_string(), actions)
     }
@@ -215,27 +252,8 @@ impl S3Caller {
 
     /// Returns the identity toward whose quotas the request counts.
     pub(super) fn identity(&self) -> ClientIdentity {
-        self.signer.as_ref().map_or(ClientIdentity::Anonymous, |(_, role)| ClientIdentity::Principal(role.clone()))
+        self.signer().map_or(ClientIdentity::Anonymous, |signer| ClientIdentity::Principal(signer.principal().clone()))
     }
-}
-
-/// Returns the grants that a signed request needs.
-fn required_grants(
-    operation: &Operation,
-    address: &S3Address,
-    headers: &HeaderMap,
-) -> S3Result<Vec<(BucketName, AccessLevel)>> {
-    let publishes = operation.name == "CreateBucket" && canned_acl(headers)? == Some(BucketAcl::PublicRead);
-    let level = match operation.access {
-        AccessRule::Read | AccessRule::ReadOrPublic | AccessRule::Filtered => AccessLevel::Read,
-        AccessRule::Write if !publishes => AccessLevel::Write,
-        AccessRule::Write | AccessRule::Admin => AccessLevel::Admin,
-    };
-    let mut grants: Vec<_> = address.bucket.iter().map(|bucket| (bucket.clone(), level)).collect();
-    if operation.is_copy() {
-        grants.push((CopySource::parse(headers)?.bucket, AccessLevel::Read));
-    }
-    Ok(grants)
 }
 
 /// Converts a denial into an error with `code`. If the node does not know the policy yet, the client can retry instead.

@@ -10,8 +10,8 @@
 
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue};
+use quorate_frontend::access::Signer;
 use quorate_frontend::sigv4::{Signature, SignedContent};
-use quorate_pki::Role;
 use quorate_protocol::types::WallTime;
 
 use super::payload::{CONTENT_SHA256, UNSIGNED_PAYLOAD};
@@ -36,12 +36,7 @@ const SIGNED_SUBRESOURCES: [&str; 25] = [
 const PARAMETERS: [&str; 5] = ["AWSAccessKeyId", "Expires", "Signature", "content-md5", "content-type"];
 
 /// Verifies a presigned URL, removes the parameters of its signature from `query`, and returns its signer.
-pub(super) fn verify(
-    shared: &S3Shared,
-    request: &Parts,
-    address: &S3Address,
-    query: &mut Query,
-) -> S3Result<(String, Role)> {
+pub(super) fn verify(shared: &S3Shared, request: &Parts, address: &S3Address, query: &mut Query) -> S3Result<Signer> {
     if address.key.is_none() {
         return Err(s3_error!(
             InvalidRequest,
@@ -59,11 +54,10 @@ pub(super) fn verify(
     let expires = WallTime::from_millis(expires.saturating_mul(1000));
     let signature = Signature::version2(key_id, query.get("Signature").unwrap_or_default(), expires);
     let text = string_to_sign(request, address, query);
-    let (principal, _) = shared.verifier.verify(&signature, &request.headers, &SignedContent::Text(&text))?;
+    let (signer, _) = shared.verifier.verify(&signature, &request.headers, &SignedContent::Text(&text))?;
     if request.headers.get(CONTENT_SHA256).is_some_and(|hash| hash != UNSIGNED_PAYLOAD) {
         return Err(s3_error!(InvalidRequest, "{CONTENT_SHA256} requires signature version 4"));
     }
-    let key_id = key_id.to_owned();
     query.remove_if(|name| PARAMETERS.contains(&name));
     if let Some((name, _)) = query.iter().find(|(name, value)| is_unsigned_subresource(name, value)) {
         return Err(s3_error!(
@@ -84,7 +78,7 @@ pub(super) fn verify(
              presign the URL with version 4, which is signature_version=\"s3v4\" in boto3"
         ));
     }
-    Ok((key_id, principal))
+    Ok(signer)
 }
 
 /// Returns a parameter that is signed like the end of a `response-*` value, and does more than set a header.

@@ -15,10 +15,10 @@ use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use quorate_frontend::access::Signer;
 use quorate_frontend::sigv4::{
     ALGORITHM, AwsService, ChunkVerifier, PRESIGNED_PARAMETERS, Signature, SignatureError, SignedContent, SignedRequest,
 };
-use quorate_pki::Role;
 use quorate_protocol::types::WallTime;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -40,8 +40,8 @@ const UNSIGNED_HEADERS: [&str; 2] = [CONTENT_SHA256, "x-amz-cf-"];
 
 /// The parts of a request whose signature is valid or absent.
 pub(crate) struct VerifiedRequest {
-    /// The ID of the access key that signed the request and its principal, or `None` for an anonymous request.
-    pub(crate) signer: Option<(String, Role)>,
+    /// `None` for an anonymous request.
+    pub(crate) signer: Option<Signer>,
     /// A hash that identifies the presigned URL or form of the request, if it has one.
     pub(crate) presigned: Option<u128>,
     /// The time of the signature, unless it was made in advance for a URL or a form.
@@ -109,6 +109,7 @@ impl From<SignatureError> for S3Error {
             SignatureError::TooOld { .. } | SignatureError::TooNew { .. } => S3ErrorCode::RequestTimeTooSkewed,
             SignatureError::Expired => S3ErrorCode::AccessDenied,
             SignatureError::SessionToken => S3ErrorCode::InvalidToken,
+            SignatureError::ExpiredSession => S3ErrorCode::ExpiredToken,
             SignatureError::AccessKey(failure) => return refusal(S3ErrorCode::InvalidAccessKeyId, failure),
             SignatureError::MissingQueryParameter(_) | SignatureError::InvalidLifetime => {
                 S3ErrorCode::AuthorizationQueryParametersError
@@ -158,8 +159,7 @@ fn verify_version4(
     let decoded_length = payload::decoded_length(&head.headers)?;
     let (payload, payload_text) = Payload::parse(&head.headers, &signature)?;
     let content = SignedContent::Request(SignedRequest { head: &head, query: query.as_slice(), payload: payload_text });
-    let (principal, key) = shared.verifier.verify(&signature, &head.headers, &content)?;
-    let signer = Some((signature.key_id().to_owned(), principal));
+    let (signer, key) = shared.verifier.verify(&signature, &head.headers, &content)?;
     let signed_at = signature.signed_at().filter(|_| !signature.is_presigned());
 
     let has_length = head.headers.contains_key(CONTENT_LENGTH) || body.size_hint().exact().is_some();
@@ -183,7 +183,7 @@ fn verify_version4(
             (body, Some(trailers))
         }
     };
-    Ok(VerifiedRequest { signer, presigned, signed_at, headers: head.headers, body, trailers })
+    Ok(VerifiedRequest { signer: Some(signer), presigned, signed_at, headers: head.headers, body, trailers })
 }
 
 fn parse_signature<'a>(query: &'a Query, headers: &'a HeaderMap) -> S3Result<Signature<'a>> {

@@ -5,7 +5,9 @@
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use quorate_frontend::access::S3Action;
 use quorate_model::objects::{BucketAcl, BucketConfig, PublicRead};
+use quorate_protocol::access::Resource;
 
 use super::access_block::{blocked, check_public_acl};
 use super::{OWNER, cached_config, policy, read_config, try_configure};
@@ -82,14 +84,15 @@ fn check_public_key(request: &S3Request, config: &BucketConfig) -> S3Result<()> 
     if config.allows(&PublicRead::Object(request.key().clone())) {
         return Ok(());
     }
+    let refusal = "public-read on an object needs a bucket policy that makes its key public; nothing was changed";
+    // The suggested policy contains the current one.
+    if !request.caller.may_read(Resource::Bucket(request.bucket().as_str()), S3Action::GetBucketPolicy.into()) {
+        return Err(s3_error!(NotImplemented, "{refusal}; an administrator of the bucket can set one"));
+    }
     let (prefix, document) = policy::extend(request.bucket(), config.policy.as_ref(), request.key());
     let keys = if prefix.is_empty() { "the whole bucket".to_owned() } else { format!("all keys under {prefix}") };
     // With status 501, s3cmd skips the ACL of a copy instead of failing.
-    Err(s3_error!(
-        NotImplemented,
-        "public-read on an object needs a bucket policy that makes its key public; nothing was changed; to publish \
-         {keys}, set this policy: {document}"
-    ))
+    Err(s3_error!(NotImplemented, "{refusal}; to publish {keys}, set this policy: {document}"))
 }
 
 /// Refuses a canned ACL together with a grant, as Amazon S3 does.

@@ -16,6 +16,7 @@ use std::fmt::Display;
 use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
+use quorate_frontend::access::S3Action;
 use quorate_frontend::audit::{AuditOutcome, PendingActions};
 use quorate_model::objects::{BucketAcl, BucketConfig, BucketListOptions, ObjectError, Versioning};
 use quorate_protocol::wire::Failure;
@@ -46,6 +47,12 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
         })?,
         None => (None, BTreeMap::new()),
     };
+    if ownership.is_some() {
+        request.caller.require_actions(S3Action::PutBucketOwnershipControls)?;
+    }
+    if !tags.is_empty() {
+        request.caller.require_actions(S3Action::TagResource)?;
+    }
     let action = request.caller.start_action("bucket.create", request.bucket().as_str());
     let is_new = match audited(action, request.objects().create_bucket(request.bucket()).await) {
         // In the default AWS region, us-east-1, re-creating one's own bucket succeeds.
@@ -115,7 +122,7 @@ pub(super) async fn list(request: &S3Request) -> S3Result<Response> {
     let after = request.query.get("continuation-token").unwrap_or_default();
     // One more bucket than fits shows that there is a next page.
     let options = BucketListOptions { prefix, after, limit: limit.saturating_add(1) };
-    let listed = request.objects().list_buckets(options, |bucket| request.caller.may_read(bucket)).await;
+    let listed = request.objects().list_buckets(options, |bucket| request.caller.may_see(bucket)).await;
     let mut page = listed.map_err(to_s3_error)?;
     let last = (page.len() > limit).then(|| page[limit - 1].name.to_string());
     page.truncate(limit);

@@ -3,12 +3,13 @@
 //! A policy with anything else is refused whole. Ignoring a `Deny` or a condition would publish too much.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
-use quorate_model::objects::{BucketName, ListingCondition, ListingParameter, ObjectName, PublicReadPolicy};
-use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
+use quorate_frontend::access::policy_document::{
+    StringOperator, VARIABLE, check_keys, elements, is_anyone, parse_conditions, parse_statements, require, unsupported,
+};
+use quorate_model::objects::{BucketName, ObjectName, PublicReadPolicy};
 use serde_json::{Value, json};
 
 use super::{configure, not_configured, read_config, try_configure};
@@ -24,8 +25,6 @@ const GET_OBJECT_VERSION: &str = "s3:GetObjectVersion";
 const LIST_BUCKET: &str = "s3:ListBucket";
 const GET_BUCKET_LOCATION: &str = "s3:GetBucketLocation";
 const ACTIONS: [&str; 4] = [GET_OBJECT, GET_OBJECT_VERSION, LIST_BUCKET, GET_BUCKET_LOCATION];
-/// The start of a policy variable, such as `${aws:username}`.
-const VARIABLE: &str = "${";
 
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let bucket = request.bucket();
@@ -90,20 +89,8 @@ fn parse(bucket: &BucketName, document: Vec<u8>) -> Result<PublicReadPolicy, Str
         return Err(format!("the policy has {} bytes, but the limit is {POLICY_BYTES_MAX}", document.len()));
     }
     let document = String::from_utf8(document).map_err(|_| "the policy is not valid UTF-8")?;
-    let invalid = |error| format!("invalid JSON: {error}");
-    let root: Value = serde_json::from_str(&document).map_err(invalid)?;
-    check_keys(&root, &["Version", "Id", "Statement"])?;
-    require(&root, "Version", |version| version.is_null() || version == "2012-10-17" || version == "2008-10-17")?;
     let mut policy = PublicReadPolicy::default();
-    let statements = require(&root, "Statement", |all| elements(all).iter().all(Value::is_object))?;
-    for (number, statement) in (1..).zip(elements(statements)) {
-        add_statement(&mut policy, bucket, statement).map_err(|reason| match statement["Sid"].as_str() {
-            Some(id) if !id.is_empty() => format!("statement {number} ({id}): {reason}"),
-            _ => format!("statement {number}: {reason}"),
-        })?;
-    }
-    // `Value` keeps the last of two equal keys, but a person or another program may read the first.
-    serde_json::from_str::<UniqueKeys>(&document).map_err(invalid)?;
+    parse_statements(&document, |statement| add_statement(&mut policy, bucket, statement))?;
     Ok(PublicReadPolicy { document, ..policy })
 }
 
@@ -111,9 +98,7 @@ fn parse(bucket: &BucketName, document: Vec<u8>) -> Result<PublicReadPolicy, Str
 fn add_statement(policy: &mut PublicReadPolicy, bucket: &BucketName, statement: &Value) -> Result<(), String> {
     require(statement, "Effect", |effect| effect == "Allow")?;
     check_keys(statement, &["Sid", "Effect", "Principal", "Action", "Resource", "Condition"])?;
-    require(statement, "Principal", |principal| {
-        principal == "*" || check_keys(principal, &["AWS"]).is_ok() && texts(&principal["AWS"]) == Some(vec!["*"])
-    })?;
+    require(statement, "Principal", is_anyone)?;
     let mut actions = BTreeSet::new();
     for action in elements(&statement["Action"]) {
         let known =
@@ -132,7 +117,13 @@ fn add_statement(policy: &mut PublicReadPolicy, bucket: &BucketName, statement: 
             _ => return Err(unsupported("Resource", resource)),
         }
     }
-    let conditions = parse_conditions(&statement["Condition"])?;
+    let conditions = parse_conditions(&statement["Condition"], |value, operator| {
+        let is_valid = match operator {
+            StringOperator::Like => is_pattern(value),
+            StringOperator::Equals => !value.contains(VARIABLE),
+        };
+        is_valid.then(|| value.to_owned())
+    })?;
     for &action in &actions {
         if action != LIST_BUCKET && !conditions.is_empty() {
             return Err(format!("a Condition is not supported for {action}"));
@@ -150,99 +141,9 @@ fn add_statement(policy: &mut PublicReadPolicy, bucket: &BucketName, statement: 
     Ok(())
 }
 
-/// Parses the `Condition` of a statement, which can only restrict the parameters of a listing.
-fn parse_conditions(block: &Value) -> Result<Vec<ListingCondition>, String> {
-    let mut conditions = Vec::new();
-    if block.is_null() {
-        return Ok(conditions);
-    }
-    for (operator, keys) in block.as_object().ok_or_else(|| unsupported("Condition", block))? {
-        let refusal = || format!("the Condition {operator} {keys} is not supported");
-        let has_wildcards = match operator.as_str() {
-            "StringEquals" => false,
-            "StringLike" => true,
-            _ => return Err(refusal()),
-        };
-        for (key, values) in keys.as_object().filter(|keys| !keys.is_empty()).ok_or_else(refusal)? {
-            let parameter = match key.to_ascii_lowercase().as_str() {
-                "s3:prefix" => ListingParameter::Prefix,
-                "s3:delimiter" => ListingParameter::Delimiter,
-                _ => return Err(refusal()),
-            };
-            let is_valid = |value: &&str| if has_wildcards { is_pattern(value) } else { !value.contains(VARIABLE) };
-            let values = texts(values).filter(|values| values.iter().all(is_valid)).ok_or_else(refusal)?;
-            let values = values.into_iter().map(str::to_owned).collect();
-            conditions.push(ListingCondition { parameter, values, has_wildcards });
-        }
-    }
-    Ok(conditions)
-}
-
 /// Returns whether `*` is the only special character in a pattern.
 fn is_pattern(text: &str) -> bool {
     !text.contains('?') && !text.contains(VARIABLE)
-}
-
-/// Checks that `object` is an object without keys other than `known`.
-fn check_keys(object: &Value, known: &[&str]) -> Result<(), String> {
-    let mut keys = object.as_object().ok_or("expected a JSON object")?.keys();
-    keys.find(|key| !known.contains(&key.as_str())).map_or(Ok(()), |key| Err(format!("{key} is not supported")))
-}
-
-/// Returns a member of an object if it is supported. A missing member counts as null.
-fn require<'a>(object: &'a Value, key: &str, is_supported: impl Fn(&Value) -> bool) -> Result<&'a Value, String> {
-    let value = &object[key];
-    if is_supported(value) { Ok(value) } else { Err(unsupported(key, value)) }
-}
-
-fn unsupported(key: &str, value: &Value) -> String {
-    if value.is_null() { format!("{key} is missing") } else { format!("{key} {value} is not supported") }
-}
-
-/// Returns the elements of a list. Any other value, including an empty list, is its own single element.
-fn elements(value: &Value) -> &[Value] {
-    value.as_array().filter(|list| !list.is_empty()).map_or(std::slice::from_ref(value), Vec::as_slice)
-}
-
-/// Returns the [`elements`] of a value if all of them are strings.
-fn texts(value: &Value) -> Option<Vec<&str>> {
-    elements(value).iter().map(Value::as_str).collect()
-}
-
-/// A JSON value of strings, lists and objects, in which no object repeats a key.
-struct UniqueKeys;
-
-impl<'de> Deserialize<'de> for UniqueKeys {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Self)
-    }
-}
-
-impl<'de> Visitor<'de> for UniqueKeys {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string, a list or an object")
-    }
-
-    fn visit_str<E>(self, _: &str) -> Result<Self, E> {
-        Ok(self)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self, A::Error> {
-        while list.next_element::<Self>()?.is_some() {}
-        Ok(self)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Self, A::Error> {
-        let mut keys = BTreeSet::new();
-        while let Some((key, _)) = object.next_entry::<String, Self>()? {
-            if let Some(key) = keys.replace(key) {
-                return Err(A::Error::custom(format!("{key} is repeated")));
-            }
-        }
-        Ok(self)
-    }
 }
 
 #[cfg(test)]

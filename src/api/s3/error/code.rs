@@ -34,7 +34,7 @@ macro_rules! error_codes {
 error_codes! {
     BAD_REQUEST: AccessControlListNotSupported
         AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest BadRequest EntityTooLarge
-        EntityTooSmall IncompleteBody InvalidArgument InvalidBucketAclWithObjectOwnership InvalidBucketName
+        EntityTooSmall ExpiredToken IncompleteBody InvalidArgument InvalidBucketAclWithObjectOwnership InvalidBucketName
         InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument InvalidRequest InvalidTag InvalidToken
         InvalidURI KeyTooLongError MalformedACLError MalformedPOSTRequest MalformedPolicy MalformedXML
         MaxMessageLengthExceeded MaxPostPreDataLengthExceededError MetadataTooLarge MissingRequestBodyError

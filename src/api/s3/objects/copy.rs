@@ -1,18 +1,23 @@
 //! The `CopyObject` operation, and the source of a copy.
 
+use std::collections::BTreeMap;
+
 use axum::http::HeaderMap;
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
+use quorate_frontend::access::S3Action;
 use quorate_model::objects::{
     Announcement, BucketName, EarlierAttempt, EarlyResponse, Object, ObjectCondition, ObjectError, ObjectInfo,
     ObjectLabels, ObjectName, ObjectPath, VersionId, Versioning,
 };
+use quorate_protocol::access::AccessLevel;
 
 use super::conditions::check_copy_source;
 use super::labels::set_storage_class;
 use super::versions::{parse_version, set_version};
 use super::{body_stream, parse_labels, parse_tags, write_condition};
 use crate::address::{bucket_name, object_name};
+use crate::auth::object_access;
 use crate::buckets::{acl, versioning};
 use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
 use crate::encryption;
@@ -27,10 +32,11 @@ use crate::xml_writer::XmlWriter;
 pub(crate) const COPY_SOURCE: &str = "x-amz-copy-source";
 
 /// The object from which a request copies.
+#[derive(Debug)]
 pub(crate) struct CopySource {
     pub(crate) bucket: BucketName,
     key: ObjectName,
-    version: Option<VersionId>,
+    pub(crate) version: Option<VersionId>,
 }
 
 impl CopySource {
@@ -48,19 +54,27 @@ impl CopySource {
             None => Err(invalid_argument(COPY_SOURCE, text, "invalid x-amz-copy-source; use /BUCKET/KEY")),
         }
     }
+
+    /// Returns the source that was parsed for the authorization of `request`, which is a copy.
+    fn of(request: &S3Request) -> &Self {
+        request.caller.copy_source().expect("a copy is signed and has a source")
+    }
+
+    pub(crate) fn path(&self) -> ObjectPath<'_> {
+        ObjectPath::new(&self.bucket, &self.key)
+    }
 }
 
 /// Opens the source object of a copy, and checks the conditions on it.
 pub(crate) async fn open_copy_source(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
-    let source = CopySource::parse(&request.headers)?;
-    let object =
-        match request.objects().open_version(ObjectPath::new(&source.bucket, &source.key), source.version).await {
-            Err(ObjectError::DeleteMarker { id, .. }) if source.version.is_some() => {
-                return Err(s3_error!(InvalidRequest, "cannot copy the version {id}, because it is a delete marker"));
-            }
-            Err(ObjectError::DeleteMarker { .. }) => return Err(no_such_key(&source.key)),
-            opened => opened.map_err(to_s3_error)?,
-        };
+    let source = CopySource::of(request);
+    let object = match request.objects().open_version(source.path(), source.version).await {
+        Err(ObjectError::DeleteMarker { id, .. }) if source.version.is_some() => {
+            return Err(s3_error!(InvalidRequest, "cannot copy the version {id}, because it is a delete marker"));
+        }
+        Err(ObjectError::DeleteMarker { .. }) => return Err(no_such_key(&source.key)),
+        opened => opened.map_err(to_s3_error)?,
+    };
     check_copy_source(&request.headers, object.info())?;
     Ok(object)
 }
@@ -79,16 +93,16 @@ pub(crate) fn version_headers(added: Option<VersionId>, source: Option<VersionId
 pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let is_slow = tokio::time::sleep(request.shared.keep_alive.prepare_delay);
     let target = request.path();
-    let names = CopySource::parse(&request.headers)?;
+    let names = CopySource::of(request);
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
     acl::check_new_object(request).await?;
     let source = match open_copy_source(request).await {
-        Err(error) if error.status.is_client_error() => return end_without_source(request, &names, error).await,
+        Err(error) if error.status.is_client_error() => return end_without_source(request, names, error).await,
         opened => opened?,
     };
     let source_version = source.info().version;
     // A copy of a chosen version onto its own key makes it current again, whatever has been written since.
-    let is_same_object = target == ObjectPath::new(&names.bucket, &names.key)
+    let is_same_object = target == names.path()
         && (names.version.is_none()
             || source_version.is_none() && versioning::read(request).await? == Versioning::Disabled);
     let sets_storage = request.header(ObjectLabels::STORAGE_CLASS).or(request.header(encryption::HEADER)).is_some();
@@ -103,7 +117,13 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     set_storage_class(&mut labels, &request.headers);
     labels.tags = match request.header_choice("x-amz-tagging-directive", &["COPY", "REPLACE"])? {
         Some("REPLACE") => parse_tags(request)?,
-        _ => source.info().labels.tags.clone(),
+        _ if source.info().labels.tags.is_empty() => BTreeMap::new(),
+        _ => {
+            let reading = object_access(names.path(), names.version, AccessLevel::Read, S3Action::GetObjectTagging);
+            request.caller.require(reading)?;
+            request.caller.require_actions(S3Action::PutObjectTagging)?;
+            source.info().labels.tags.clone()
+        }
     };
     // Recompute the checksums, because the bytes could be corrupted during the copy.
     labels.headers.retain(|name, _| checksum_name(name).is_none());

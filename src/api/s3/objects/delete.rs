@@ -13,15 +13,18 @@ use axum::response::Response;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use quorate_frontend::NodeItemStore;
+use quorate_frontend::access::{Access, S3Action};
 use quorate_model::objects::{
     ConditionalDelete, Deletion, Invocation, ObjectCondition, ObjectName, ObjectPath, ObjectStore, REMOVALS_MAX,
     VersionDelete, VersionId, Versioning,
 };
+use quorate_protocol::access::AccessLevel;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::conditions::{etag_condition, write_condition};
 use super::versions::{parse_version, requested_version, set_marker, set_version};
 use crate::address::object_name;
+use crate::auth::object_access;
 use crate::buckets::versioning;
 use crate::error::{S3ErrorCode, S3Result, to_s3_error};
 use crate::error_xml::bounded;
@@ -50,6 +53,15 @@ struct DeleteTarget {
 }
 
 impl DeleteTarget {
+    fn access<'a>(&'a self, request: &'a S3Request, level: AccessLevel) -> Access<'a> {
+        let access =
+            object_access(ObjectPath::new(request.bucket(), &self.name), self.version, level, S3Action::DeleteObject);
+        match self.condition {
+            ObjectCondition::ETag(_) => Access { actions: access.actions | S3Action::GetObject, ..access },
+            _ => access,
+        }
+    }
+
     /// Authorizes and applies the delete. `known` is the state of the bucket, if the request has already read it.
     async fn delete(
         &self,
@@ -66,7 +78,7 @@ impl DeleteTarget {
         if let Some(id) = *version
             && (id != VersionId::NULL || is_versioned().await?)
         {
-            request.caller.require_admin(request.bucket(), DELETE_VERSION)?;
+            request.caller.require_for(self.access(request, AccessLevel::Admin), DELETE_VERSION)?;
             admit_delete(request, name, Some(id), condition).await?;
             let deleted = Box::pin(objects.delete_version(ObjectPath::new(request.bucket(), name), id, condition));
             return deleted.await.map_err(to_s3_error);
@@ -97,16 +109,19 @@ impl DeleteEntry {
         })
     }
 
-    fn target(&self) -> S3Result<DeleteTarget> {
-        Ok(DeleteTarget {
+    /// Returns the target, if the sender of `request` may write its key.
+    fn authorized_target(&self, request: &S3Request) -> S3Result<DeleteTarget> {
+        let target = DeleteTarget {
             version: parse_version("VersionId", self.version_id.as_deref())?,
             condition: self.etag.as_deref().map_or(Ok(ObjectCondition::None), etag_condition)?,
             name: object_name(&self.key)?,
-        })
+        };
+        request.caller.require(target.access(request, AccessLevel::Write))?;
+        Ok(target)
     }
 }
 
-/// A valid entry of a `DeleteObjects` request.
+/// A valid and authorized entry of a `DeleteObjects` request.
 struct NumberedTarget {
     position: u16,
     target: DeleteTarget,
@@ -129,7 +144,7 @@ impl BulkDelete<'_> {
     async fn run(&self, entries: &[DeleteEntry]) -> S3Result<()> {
         let mut by_key: BTreeMap<&str, Vec<NumberedTarget>> = BTreeMap::new();
         for (position, entry) in (0..).zip(entries) {
-            match entry.target() {
+            match entry.authorized_target(self.request) {
                 Ok(target) => by_key.entry(&entry.key).or_default().push(NumberedTarget { position, target }),
                 Err(error) => self.record(position, Err(error))?,
             }
@@ -173,7 +188,7 @@ impl BulkDelete<'_> {
     async fn delete_batch(&self, batch: &[NumberedTarget]) -> S3Result<Vec<Option<S3Result<Deletion>>>> {
         let request = self.request;
         let [NumberedTarget { target: first, .. }, _, ..] = batch else { return Ok(vec![None]) };
-        request.caller.require_admin(request.bucket(), DELETE_VERSION)?;
+        request.caller.require_for(first.access(request, AccessLevel::Admin), DELETE_VERSION)?;
         let _permits = self.acquire(batch.len()).await;
         let deletes: Vec<_> = batch.iter().filter_map(|entry| self.batched(entry)).collect();
         admit_batch(request, &first.name, &deletes).await?;

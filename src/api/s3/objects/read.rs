@@ -14,7 +14,7 @@ use quorate_model::objects::Object;
 use super::conditions::{ReadCondition, evaluate_read};
 use super::labels::response_headers;
 use super::ranges::ObjectRange;
-use super::tags::set_tags_header;
+use super::tags::{may_read_tags, set_tags_header};
 use super::versions::{requested_version, set_version, to_version_error};
 use crate::auth::S3Caller;
 use crate::checksum::{Checksum, TYPE_HEADER};
@@ -81,8 +81,7 @@ fn evaluate(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Res
     if request.header("x-amz-checksum-mode").is_some() {
         add_checksum(&mut headers, object, part.map(usize::from), &range.bytes);
     }
-    // Public read access does not include tags.
-    if !info.labels.tags.is_empty() && !request.caller.has_public_access() {
+    if !info.labels.tags.is_empty() && may_read_tags(request) {
         headers.insert("x-amz-tagging-count", info.labels.tags.len().into());
         // This is an extension of MinIO. Without it, `mc mirror --preserve` silently drops the tags.
         if request.header("x-amz-tagging-directive") == Some("ACCESS") {

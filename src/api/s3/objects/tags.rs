@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use quorate_frontend::access::S3Action;
 use quorate_model::objects::{LabelError, ObjectError, VersionId, validate_tag};
+use quorate_protocol::access::AccessLevel;
 
 use super::read::open;
 use super::versions::{requested_version, set_version, to_version_error};
+use crate::auth::object_access;
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::query::Query;
 use crate::request::S3Request;
@@ -32,6 +35,13 @@ pub(crate) fn describe_tags(tags: &BTreeMap<String, String>) -> Response {
         xml.tag(key, value);
     }
     xml.close().respond()
+}
+
+/// Returns whether the sender of a read may see the object's tags. Public access does not include them.
+pub(super) fn may_read_tags(request: &S3Request) -> bool {
+    let Ok(version) = requested_version(request) else { return false };
+    let access = object_access(request.path(), version, AccessLevel::Read, S3Action::GetObjectTagging);
+    request.caller.may_read(access.resource, access.actions)
 }
 
 /// Adds the tags of an object to a response, in the form in which a put takes them.
@@ -70,21 +80,28 @@ async fn authorize_version(request: &S3Request, version: VersionId) -> S3Result<
     }
     // A version that does not exist is reported as such.
     open(request).await?;
-    request.caller.require_admin(request.bucket(), "change the tags of a noncurrent version")
+    let access = object_access(request.path(), Some(version), AccessLevel::Admin, request.operation.actions[0]);
+    request.caller.require_for(access, "change the tags of a noncurrent version")
 }
 
-/// Parses the tags of a new object from the header or the form field. The object store validates them.
+/// Parses and authorizes the tags of a new object, from the header or the form field. The object store validates them.
 pub(crate) fn parse_tags(request: &S3Request) -> S3Result<BTreeMap<String, String>> {
-    match (request.header(TAGGING), request.query.get("tagging")) {
-        (None, None) => Ok(BTreeMap::new()),
-        (None, Some(field)) => parse_document(XmlElement::parse(field.as_bytes(), "Tagging")?),
+    let tags = match (request.header(TAGGING), request.query.get("tagging")) {
+        (None, None) => BTreeMap::new(),
+        (None, Some(field)) => parse_document(XmlElement::parse(field.as_bytes(), "Tagging")?)?,
         (Some(header), None) => {
             let message = "invalid x-amz-tagging; use URL-encoded UTF-8 such as a=1&b=2, with up to 10 distinct keys";
             let pairs = Query::parse(header).map_err(|_| invalid_argument(TAGGING, header, message))?;
-            Ok(pairs.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+            pairs.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
         }
-        (Some(header), Some(_)) => Err(invalid_argument(TAGGING, header, "use either tagging or x-amz-tagging")),
+        (Some(header), Some(_)) => {
+            return Err(invalid_argument(TAGGING, header, "use either tagging or x-amz-tagging"));
+        }
+    };
+    if !tags.is_empty() {
+        request.caller.require_actions(S3Action::PutObjectTagging)?;
     }
+    Ok(tags)
 }
 
 fn parse_document(tagging: XmlElement) -> S3Result<BTreeMap<String, String>> {

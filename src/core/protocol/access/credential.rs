@@ -1,4 +1,4 @@
-//! Bearer tokens and S3 access keys, as the access policy stores them.
+//! Bearer tokens, S3 access keys, issuers and trust rules, as the access policy stores them.
 //!
 //! Only the hash of a token is stored. Verifying an S3 signature requires the secret itself, so every member stores it.
 
@@ -8,6 +8,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::grant::Principal;
+use super::web_identity::{ISSUER_ID_PREFIX, Issuer, TRUST_ID_PREFIX, TrustRule};
+use crate::formats::GatedFix;
 use crate::types::WallTime;
 
 /// The first character of the ID of a bearer token, which 16 hexadecimal digits follow.
@@ -167,6 +169,10 @@ named_enum! {
         Token = "token",
         /// An access key for the S3 API.
         Key = "key",
+        /// The keys of an [`Issuer`].
+        Issuer = "issuer",
+        /// A [`TrustRule`].
+        Trust = "trust",
     }
 }
 
@@ -175,18 +181,23 @@ impl CredentialKind {
     #[must_use]
     pub fn of_id(id: &str) -> Self {
         let is_hash = |rest: &str| rest.len() == 16 && rest.bytes().all(|b| b.is_ascii_hexdigit());
-        if id.strip_prefix(TOKEN_ID_PREFIX).is_some_and(is_hash) { Self::Token } else { Self::Key }
+        match id {
+            _ if id.strip_prefix(TOKEN_ID_PREFIX).is_some_and(is_hash) => Self::Token,
+            _ if id.starts_with(ISSUER_ID_PREFIX) => Self::Issuer,
+            _ if id.starts_with(TRUST_ID_PREFIX) => Self::Trust,
+            _ => Self::Key,
+        }
     }
 }
 
-/// A bearer token or an S3 access key that has not been revoked.
+/// A bearer token, an S3 access key, an issuer or a trust rule that has not been revoked.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Credential {
-    /// The principal whose grants apply to the holder.
+    /// The principal whose grants apply to the holder. An issuer has no holder, and the principal `*`.
     pub principal: Principal,
     /// The time at which the credential was created.
     pub created: WallTime,
-    /// The hash of the token or the secret of the key.
+    /// The part that depends on the type.
     pub verifier: Verifier,
 }
 
@@ -209,6 +220,15 @@ pub enum Verifier {
         /// The time from which the key is invalid.
         expires: WallTime,
     },
+    /// The keys that verify the tokens of web identities.
+    Issuer(Issuer),
+    /// The web identities that may start sessions of the principal.
+    Trust {
+        /// The identities.
+        rule: TrustRule,
+        /// A random secret from which those of the sessions are derived. It signs no request.
+        secret: AccessSecret,
+    },
 }
 
 impl Verifier {
@@ -228,7 +248,7 @@ impl Credential {
     pub const fn expires(&self) -> Option<WallTime> {
         match self.verifier {
             Verifier::Token { expires, .. } => expires,
-            Verifier::Key(_) => None,
+            Verifier::Key(_) | Verifier::Issuer(_) | Verifier::Trust { .. } => None,
             Verifier::ExpiringKey { expires, .. } => Some(expires),
         }
     }
@@ -242,7 +262,26 @@ impl Credential {
     pub const fn secret(&self) -> Option<&AccessSecret> {
         match &self.verifier {
             Verifier::Key(secret) | Verifier::ExpiringKey { secret, .. } => Some(secret),
-            Verifier::Token { .. } => None,
+            Verifier::Token { .. } | Verifier::Issuer(_) | Verifier::Trust { .. } => None,
         }
     }
+
+    /// Returns the fix without whose formats a policy cannot have this credential, if there is one.
+    pub(super) const fn required_fix(&self) -> Option<GatedFix> {
+        match self.verifier {
+            Verifier::Token { .. } | Verifier::Key(_) | Verifier::ExpiringKey { .. } => None,
+            Verifier::Issuer(_) | Verifier::Trust { .. } => Some(GatedFix::SharedCluster),
+        }
+    }
+}
+
+/// A valid credential with a secret, from which signatures or sessions are derived. Creating one allocates nothing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SigningCredential {
+    /// The ID of the access key or the trust rule.
+    pub id: Arc<str>,
+    /// The principal whose grants apply.
+    pub principal: Principal,
+    /// The secret.
+    pub secret: AccessSecret,
 }

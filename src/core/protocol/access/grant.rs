@@ -19,6 +19,8 @@ const NAME_BYTES_MAX: usize = 64;
 const DYNAMODB_NAME_BYTES_MIN: usize = 3;
 /// Maximum length in bytes of the name of a DynamoDB table, as at AWS.
 const DYNAMODB_NAME_BYTES_MAX: usize = 255;
+/// Maximum length in bytes of a folder, which leaves half of the longest key for the names in it.
+const FOLDER_BYTES_MAX: usize = 512;
 
 /// An invalid principal, resource pattern or level. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -38,6 +40,12 @@ pub enum GrantSyntaxError {
          characters from A-Z a-z 0-9 . _ -, or dynamodb:PREFIX*"
     )]
     DynamoDbName,
+    /// The pattern has an invalid folder.
+    #[error(
+        "invalid folder; use bucket:NAME/FOLDER/*, with the whole name of one bucket, and a folder of at most \
+         {FOLDER_BYTES_MAX} bytes that ends in / and has no *, policy variable or control character"
+    )]
+    Folder,
     /// The pattern matches only internal tables.
     #[error(
         "the internal tables quorate.* cannot be granted; for objects, use bucket:NAME or bucket:*, and for the \
@@ -142,6 +150,19 @@ fn is_dynamodb_pattern(text: &str) -> bool {
     (length_min..=DYNAMODB_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
+/// Returns whether `text` is the name of a bucket, followed by `/` and any number of folders, and then by `*`.
+///
+/// A folder ends in `/`, because `raw*` would also match `raw-private`. Characters that mean more in the policies of
+/// other systems are refused, so that they cannot be mistaken for wildcards.
+fn is_folder_pattern(text: &str) -> bool {
+    let Some((bucket, folder)) = text.strip_suffix(WILDCARD).and_then(|path| path.split_once('/')) else {
+        return false;
+    };
+    let is_plain = !folder.contains(|c: char| c == '*' || c.is_control()) && !folder.contains("${");
+    let is_whole = folder.is_empty() || folder.ends_with('/');
+    is_name(bucket) && !bucket.contains('_') && folder.len() <= FOLDER_BYTES_MAX && is_plain && is_whole
+}
+
 /// The type of resource that a pattern matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ResourceKind {
@@ -149,10 +170,12 @@ pub(super) enum ResourceKind {
     Bucket,
     DynamoDb,
     Metrics,
+    /// The objects whose keys have a prefix. The name is `BUCKET/PREFIX`.
+    Folder,
 }
 
 /// The resources of a grant: `table:NAME`, `bucket:NAME` or `dynamodb:NAME`, where a trailing `*` matches any suffix,
-/// or `metrics`.
+/// or `bucket:NAME/FOLDER/*`, or `metrics`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ResourcePattern {
@@ -172,14 +195,30 @@ impl ResourcePattern {
 
     /// Returns the fix without whose formats a policy cannot have this pattern, if there is one.
     pub(super) const fn required_fix(&self) -> Option<GatedFix> {
-        if matches!(self.kind, ResourceKind::Metrics) { Some(GatedFix::MetricsGrant) } else { None }
+        match self.kind {
+            ResourceKind::Table | ResourceKind::Bucket | ResourceKind::DynamoDb => None,
+            ResourceKind::Metrics => Some(GatedFix::MetricsGrant),
+            ResourceKind::Folder => Some(GatedFix::SharedCluster),
+        }
+    }
+
+    /// Returns the bucket and the prefix of the keys, if the pattern is that of a folder.
+    pub(super) fn folder(&self) -> Option<(&str, &str)> {
+        if self.kind == ResourceKind::Folder { self.name.split_once('/') } else { None }
     }
 
     /// Returns whether some resource matches both patterns.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
-        let covers = |a: &Self, b: &Self| a.name == b.name || a.is_prefix && b.name.starts_with(&a.name);
-        self.kind == other.kind && (covers(self, other) || covers(other, self))
+        self.covers(other) || other.covers(self)
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        let matches = |name: &str| self.name == name || self.is_prefix && name.starts_with(&self.name);
+        match other.folder() {
+            Some((bucket, _)) if self.kind == ResourceKind::Bucket => matches(bucket),
+            _ => self.kind == other.kind && matches(&other.name),
+        }
     }
 }
 
@@ -187,7 +226,7 @@ impl fmt::Display for ResourcePattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.kind {
             ResourceKind::Table => "table",
-            ResourceKind::Bucket => "bucket",
+            ResourceKind::Bucket | ResourceKind::Folder => "bucket",
             ResourceKind::DynamoDb => "dynamodb",
             ResourceKind::Metrics => return f.write_str(METRICS),
         };
@@ -204,6 +243,8 @@ impl FromStr for ResourcePattern {
                 return Err(GrantSyntaxError::InternalTable);
             }
             Some(("table", name)) => (ResourceKind::Table, name),
+            Some(("bucket", path)) if is_folder_pattern(path) => (ResourceKind::Folder, path),
+            Some(("bucket", path)) if path.contains('/') => return Err(GrantSyntaxError::Folder),
             Some(("bucket", name)) if !name.contains('_') => (ResourceKind::Bucket, name),
             Some(("dynamodb", name)) if is_dynamodb_pattern(name) => (ResourceKind::DynamoDb, name),
             Some(("dynamodb", _)) => return Err(GrantSyntaxError::DynamoDbName),
@@ -215,7 +256,7 @@ impl FromStr for ResourcePattern {
             ResourceKind::Table if name == pattern => TableName::new(name.to_owned().into()).is_ok(),
             ResourceKind::Table if name.contains('~') => TableName::is_start_of_ordered_name(name),
             ResourceKind::Table | ResourceKind::Bucket => pattern == WILDCARD || is_name(name),
-            ResourceKind::DynamoDb | ResourceKind::Metrics => true,
+            ResourceKind::DynamoDb | ResourceKind::Metrics | ResourceKind::Folder => true,
         };
         if !is_valid {
             return Err(GrantSyntaxError::Resource);
@@ -243,8 +284,26 @@ impl From<ResourcePattern> for String {
 pub enum Resource<'a> {
     /// One table, which may be an internal one. The name has not necessarily been validated.
     Table(&'a [u8]),
-    /// One bucket.
+    /// One whole bucket, with its configuration. No folder grant matches it.
     Bucket(&'a str),
+    /// One key of a bucket.
+    Object {
+        /// The name of the bucket.
+        bucket: &'a str,
+        /// The key, which is never normalized.
+        key: &'a str,
+    },
+    /// All keys of a bucket that have a prefix.
+    Listing {
+        /// The name of the bucket.
+        bucket: &'a str,
+        /// The prefix. Results are never filtered, so it must begin with a granted folder.
+        prefix: &'a str,
+        /// The delimiter, which only a session policy can restrict.
+        delimiter: &'a str,
+    },
+    /// The facts that a client needs in order to use any part of a bucket, such as its existence and its region.
+    BucketPart(&'a str),
     /// One table of the DynamoDB API, by the name that its clients use.
     DynamoDb(&'a str),
     /// All tables and buckets, as in a scan that names no table. Such a scan also needs [`Self::ALL_DYNAMODB`] once it
@@ -267,6 +326,18 @@ impl<'a> Resource<'a> {
     #[must_use]
     pub const fn bucket(name: &'a str) -> Self {
         Self::Bucket(name)
+    }
+
+    /// Returns the name of the bucket, if the resource is a bucket or in one.
+    #[must_use]
+    pub const fn bucket_name(self) -> Option<&'a str> {
+        match self {
+            Self::Bucket(bucket)
+            | Self::BucketPart(bucket)
+            | Self::Object { bucket, .. }
+            | Self::Listing { bucket, .. } => Some(bucket),
+            Self::Table(_) | Self::DynamoDb(_) | Self::Everything | Self::Metrics => None,
+        }
     }
 
     /// Returns whether this is an internal table that only nodes write and only administrators read.
@@ -300,9 +371,19 @@ impl<'a> Resource<'a> {
                     );
                 }
             },
-            Self::Bucket(name) => {
+            Self::Bucket(name) | Self::BucketPart(name) => {
                 let name = escape(name.as_bytes());
                 (format!("bucket {name}"), format!("bucket:{name}"))
+            }
+            // Keys are never logged.
+            Self::Object { bucket, .. } => {
+                let name = escape(bucket.as_bytes());
+                (format!("this key of bucket {name}"), format!("'bucket:{name}/FOLDER/*'"))
+            }
+            Self::Listing { bucket, .. } => {
+                let name = escape(bucket.as_bytes());
+                let resource = format!("this prefix of bucket {name}: it must begin with a granted folder and its /");
+                (resource, format!("'bucket:{name}/FOLDER/*'"))
             }
             Self::DynamoDb(name) => {
                 let name = name.as_bytes().get(..DYNAMODB_NAME_BYTES_MAX).unwrap_or(name.as_bytes()).escape_ascii();

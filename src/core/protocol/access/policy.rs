@@ -1,4 +1,4 @@
-//! The replicated set of grants, bearer tokens, S3 access keys and revoked certificates.
+//! The replicated set of grants, credentials and revoked certificates.
 //!
 //! A change is itself a small policy, and [`AccessPolicy::join`] applies it. Members converge in any order:
 //!
@@ -10,12 +10,14 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::credential::{AccessKey, AccessKeyError, AccessSecret, Credential, TokenHash, Verifier};
+use super::credential::{AccessKey, AccessKeyError, AccessSecret, Credential, SigningCredential, TokenHash, Verifier};
 use super::grant::{AccessLevel, Principal, ResourcePattern};
 use super::quota::Quotas;
 use super::revoked_certificates::{IssueTime, RevokedCertificates};
@@ -40,7 +42,7 @@ pub struct PolicyFull;
 pub struct AccessPolicy {
     grants: BTreeMap<(Principal, ResourcePattern), GrantEntry>,
     /// The credentials by ID. `None` is a revocation.
-    credentials: BTreeMap<String, Option<Credential>>,
+    credentials: BTreeMap<Arc<str>, Option<Credential>>,
     certificates: RevokedCertificates,
     /// Encoded separately, as a section of the cluster metadata.
     #[serde(skip)]
@@ -103,7 +105,7 @@ impl AccessPolicy {
         Self::single(id, Some(credential))
     }
 
-    /// Returns a change that revokes a token or an access key, and erases everything but its ID.
+    /// Returns a change that revokes a credential, and erases everything but its ID.
     #[must_use]
     pub fn credential_revocation(id: String) -> Self {
         Self::single(id, None)
@@ -124,7 +126,7 @@ impl AccessPolicy {
     }
 
     fn single(id: String, credential: Option<Credential>) -> Self {
-        Self { credentials: [(id, credential)].into(), ..Self::default() }
+        Self { credentials: [(id.into(), credential)].into(), ..Self::default() }
     }
 
     /// Returns the policy with `quotas` merged in.
@@ -152,8 +154,10 @@ impl AccessPolicy {
     /// Returns the lowest format level at which this policy can be decoded. Revoked grants count too.
     #[must_use]
     pub fn format_level(&self) -> FormatLevel {
-        let fixes = self.grants.keys().filter_map(|(_, pattern)| pattern.required_fix());
-        fixes.map(GatedFix::level).max().unwrap_or(FormatLevel::OLDEST)
+        let grants = self.grants.keys().filter_map(|(_, pattern)| pattern.required_fix());
+        let credentials = self.credentials().filter_map(|(_, credential)| credential.required_fix());
+        let quotas = self.quotas.entries().filter_map(|(subject, _)| subject.required_fix());
+        grants.chain(credentials).chain(quotas).map(GatedFix::level).max().unwrap_or(FormatLevel::OLDEST)
     }
 
     /// Returns the level of the grant with exactly this principal and pattern.
@@ -164,7 +168,7 @@ impl AccessPolicy {
 
     /// Iterates over all credential IDs. A revoked credential is `None`.
     pub fn credential_entries(&self) -> impl Iterator<Item = (&str, Option<&Credential>)> {
-        self.credentials.iter().map(|(id, credential)| (id.as_str(), credential.as_ref()))
+        self.credentials.iter().map(|(id, credential)| (&**id, credential.as_ref()))
     }
 
     /// Iterates over the credentials that have not been revoked, with their IDs.
@@ -175,17 +179,47 @@ impl AccessPolicy {
     /// Returns the principal of a bearer token, unless the token is unknown, revoked or expired.
     #[must_use]
     pub fn token(&self, presented: &TokenHash, now: WallTime) -> Option<&Principal> {
-        let credential = self.credentials.get(&presented.id())?.as_ref()?;
+        let credential = self.credentials.get(presented.id().as_str())?.as_ref()?;
         // The comparison need not take constant time, because knowing a hash does not help to find its token.
         let is_match = matches!(&credential.verifier, Verifier::Token { hash, .. } if hash == presented);
         (is_match && credential.is_valid_at(now)).then_some(&credential.principal)
     }
 
-    /// Returns the principal and the secret of an S3 access key, unless the key is unknown, revoked or expired.
+    /// Iterates over the credentials in effect whose IDs start with `prefix`, which is ASCII.
+    pub(super) fn credentials_from<'a>(
+        &'a self,
+        prefix: &str,
+    ) -> impl DoubleEndedIterator<Item = (&'a str, &'a Credential)> + use<'a> {
+        let end = format!("{prefix}{}", char::MAX);
+        let entries = self.credentials.range::<str, _>((Bound::Included(prefix), Bound::Excluded(end.as_str())));
+        entries.filter_map(|(id, credential)| Some((&**id, credential.as_ref()?)))
+    }
+
+    /// Returns an S3 access key, unless it is unknown, revoked or expired.
     #[must_use]
-    pub fn access_key(&self, id: &str, now: WallTime) -> Option<(&Principal, &AccessSecret)> {
-        let credential = self.credentials.get(id)?.as_ref().filter(|credential| credential.is_valid_at(now))?;
-        Some((&credential.principal, credential.secret()?))
+    pub fn access_key(&self, id: &str, now: WallTime) -> Option<SigningCredential> {
+        self.signing_credential(id, now, Credential::secret)
+    }
+
+    /// Returns an access key or a trust rule, unless its sessions have ended because it or its issuer is not in effect.
+    #[must_use]
+    pub fn session_parent(&self, id: &str, now: WallTime) -> Option<SigningCredential> {
+        self.signing_credential(id, now, |credential| match &credential.verifier {
+            Verifier::Trust { rule, secret } => self.issuer(&rule.issuer).is_some().then_some(secret),
+            _ => credential.secret(),
+        })
+    }
+
+    fn signing_credential<'a>(
+        &'a self,
+        id: &str,
+        now: WallTime,
+        secret: impl FnOnce(&'a Credential) -> Option<&'a AccessSecret>,
+    ) -> Option<SigningCredential> {
+        let (id, credential) = self.credentials.get_key_value(id)?;
+        let credential = credential.as_ref().filter(|credential| credential.is_valid_at(now))?;
+        let secret = secret(credential)?.clone();
+        Some(SigningCredential { id: id.clone(), principal: credential.principal.clone(), secret })
     }
 
     /// Returns the credential if `principal` has exactly this key, and `None` if the key's ID is unused.

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::grant::{Principal, ResourceKind, ResourcePattern};
+use crate::formats::GatedFix;
 use crate::types::{Address, Hlc, WallTime};
 use crate::wire::encode_control;
 
@@ -61,6 +62,11 @@ impl QuotaSubject {
     #[must_use]
     pub const fn is_rate(&self) -> bool {
         matches!(self, Self::Principal(_))
+    }
+
+    /// Returns the fix without whose formats a policy cannot have this subject, if there is one.
+    pub(super) const fn required_fix(&self) -> Option<GatedFix> {
+        None
     }
 
     /// Returns the unit of the limit, as JSON output and the audit log name it.

@@ -80,8 +80,8 @@ impl Control {
         let level = change.format_level();
         if level > metadata.formats().enabled() {
             let message = format!(
-                "the grant on metrics needs format level {level}; nothing was changed; upgrade all nodes, and run \
-                 `quorate cluster enable-formats`"
+                "this change of the access policy needs format level {level}; nothing was changed; upgrade all nodes, \
+                 and run `quorate cluster enable-formats`"
             );
             return Err(Failure::new(FailureCode::Unsupported, message));
         }

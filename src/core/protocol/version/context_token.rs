@@ -89,6 +89,12 @@ impl TokenKey {
         self.id
     }
 
+    /// Returns the secret, from which the keys of sessions are derived with another function than that of tokens.
+    #[must_use]
+    pub const fn secret(&self) -> &[u8; 16] {
+        &self.secret
+    }
+
     /// Returns a number that stands for `name`, but reveals nothing about it without the key. The 64-bit variant of
     /// the hash function is independent of the 128-bit one that signs tokens.
     #[must_use]
@@ -129,7 +135,7 @@ pub struct TokenKeys {
 
 impl TokenKeys {
     /// Iterates over the accepted keys, starting with the signing key.
-    pub(super) fn all(&self) -> impl Iterator<Item = TokenKey> + use<> {
+    pub fn all(&self) -> impl Iterator<Item = TokenKey> + use<> {
         [Some(self.current), self.previous].into_iter().flatten()
     }
 }

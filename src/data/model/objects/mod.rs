@@ -66,6 +66,7 @@ pub use buckets::config::{BucketConfig, BucketGeneration, CorsRule, InertSetting
 pub use buckets::lifecycle::{Expiration, LifecycleCursor, LifecycleRule, LifecycleStats, NoncurrentExpiration};
 pub use buckets::public_access::{
     BucketAcl, ListingCondition, ListingParameter, ObjectOwnership, PublicAccessBlock, PublicRead, PublicReadPolicy,
+    matches_wildcards,
 };
 pub use buckets::{BucketListOptions, ListedBucket};
 pub use chunking::ByteSource;

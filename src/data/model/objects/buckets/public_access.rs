@@ -171,12 +171,17 @@ impl ListingCondition {
     }
 }
 
-/// Returns whether `text` matches a pattern in which `*` stands for any text. Takes linear time.
 fn matches_pattern(pattern: &str, text: &str) -> bool {
-    let Some((start, rest)) = pattern.split_once('*') else { return pattern == text };
-    let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
+    matches_wildcards(pattern, '*', text)
+}
+
+/// Returns whether `text` matches a pattern in which `wildcard` stands for any text. Takes linear time.
+#[must_use]
+pub fn matches_wildcards(pattern: &str, wildcard: char, text: &str) -> bool {
+    let Some((start, rest)) = pattern.split_once(wildcard) else { return pattern == text };
+    let (middle, end) = rest.rsplit_once(wildcard).unwrap_or(("", rest));
     let Some(text) = text.strip_prefix(start).and_then(|text| text.strip_suffix(end)) else { return false };
-    middle.split('*').try_fold(text, |text, piece| Some(text.split_once(piece)?.1)).is_some()
+    middle.split(wildcard).try_fold(text, |text, piece| Some(text.split_once(piece)?.1)).is_some()
 }
 
 impl fmt::Display for BucketAcl {
