@@ -176,6 +176,12 @@ impl AccessPolicy {
         self.credential_entries().filter_map(|(id, credential)| Some((id, credential?)))
     }
 
+    /// Returns the credential with this ID, unless it is unknown or revoked.
+    #[must_use]
+    pub fn credential(&self, id: &str) -> Option<&Credential> {
+        self.credentials.get(id)?.as_ref()
+    }
+
     /// Returns the principal of a bearer token, unless the token is unknown, revoked or expired.
     #[must_use]
     pub fn token(&self, presented: &TokenHash, now: WallTime) -> Option<&Principal> {

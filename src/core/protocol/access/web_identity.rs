@@ -145,6 +145,17 @@ pub enum KeySource {
     },
 }
 
+/// A summary for listings and the audit log.
+impl fmt::Display for KeySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stored(_) => f.write_str("stored"),
+            Self::Fetched { url, authorities: None } => f.write_str(url),
+            Self::Fetched { url, authorities: Some(_) } => write!(f, "{url} (own CA)"),
+        }
+    }
+}
+
 /// The web identities that may start sessions of a principal.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TrustRule {
@@ -199,6 +210,20 @@ impl AccessPolicy {
     #[must_use]
     pub fn issuer(&self, url: &ClaimText) -> Option<(&str, &Issuer)> {
         self.issuer_entries(url).next()
+    }
+
+    /// Returns whether the policy has or had an issuer with this URL.
+    #[must_use]
+    pub fn has_issuer_entry(&self, url: &ClaimText) -> bool {
+        let prefix = issuer_id_prefix(url);
+        self.credential_entries().any(|(id, _)| id.starts_with(&prefix))
+    }
+
+    /// Returns the ID of a rule of `principal` that equals `rule`.
+    #[must_use]
+    pub fn trust_rule_id(&self, principal: &Principal, rule: &TrustRule) -> Option<&str> {
+        let mut rules = self.trust_rules();
+        rules.find(|(_, credential, other)| credential.principal == *principal && *other == rule).map(|(id, ..)| id)
     }
 
     /// Iterates over the trust rules in the order of their IDs.
