@@ -1,4 +1,4 @@
-//! `quorate access`: manages grants, bearer tokens, access keys and the revocation of certificates.
+//! `quorate access`: manages grants, bearer tokens, access keys, web identities and the revocation of certificates.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -26,14 +26,15 @@ use super::text_table::{TableCell, TableColumn, TextTable};
 mod certificates;
 pub(super) mod quota;
 pub(super) mod session;
+mod web_identity;
 
-/// Manage grants, tokens, S3 access keys and revocations.
+/// Manage grants, tokens, S3 access keys, web identities and revocations.
 ///
 /// A principal is the name of a client certificate, token or key. It can use only the tables, buckets and DynamoDB
 /// tables that it has been granted. These commands require an administrator certificate.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccessCommand {
-    /// Give a principal access to tables, buckets or DynamoDB tables.
+    /// Give a principal access to tables, buckets, folders or DynamoDB tables.
     ///
     /// Replaces the level of an existing grant on the same resource. If several grants match a request, the highest
     /// level applies.
@@ -43,8 +44,9 @@ pub(crate) enum AccessCommand {
         /// Level: read, write (includes read) or admin (also table settings, drop and restore, and creating,
         /// changing and deleting DynamoDB tables).
         level: AccessLevel,
-        /// Resources, as table:NAME, bucket:NAME or dynamodb:NAME. A trailing * matches any suffix. The resource
-        /// `metrics` shows all names in the metrics, and no data.
+        /// Resources, as table:NAME, bucket:NAME or dynamodb:NAME. A trailing * matches any suffix. A folder of one
+        /// bucket is `'bucket:lake/raw/*'`, and applies only to the S3 API. The resource `metrics` shows all names in
+        /// the metrics, and no data.
         #[arg(value_name = "RESOURCE", required = true)]
         patterns: Vec<ResourcePattern>,
         #[command(flatten)]
@@ -70,6 +72,12 @@ pub(crate) enum AccessCommand {
     /// Create, list and revoke bearer tokens for the HTTP API.
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Add, list and revoke the issuers of OIDC tokens, such as Kubernetes or a CI service.
+    #[command(subcommand)]
+    Issuer(web_identity::IssuerCommand),
+    /// Add, list and revoke the rules that map the subjects of OIDC tokens to principals.
+    #[command(subcommand)]
+    Trust(web_identity::TrustCommand),
     /// Revoke certificates, and list the revocations.
     #[command(subcommand)]
     Cert(certificates::CertCommand),
@@ -160,15 +168,20 @@ impl AccessKeyArgs {
 pub(super) fn read_secret(path: &Path) -> anyhow::Result<AccessSecret> {
     /// More than any valid secret, so that a wrong file is rejected without being read to its end.
     const READ_BYTES_MAX: u64 = 1024;
-    let mut bytes = Vec::new();
-    let read = match path.to_str() {
-        Some("-") => io::stdin().take(READ_BYTES_MAX).read_to_end(&mut bytes),
-        _ => File::open(path).and_then(|file| file.take(READ_BYTES_MAX).read_to_end(&mut bytes)),
-    };
     // The path is not repeated, because it may be a secret that was passed by mistake.
-    read.context("cannot read --secret-file")?;
+    let bytes = read_start(path, READ_BYTES_MAX).context("cannot read --secret-file")?;
     let text = quorate_pki::text::decode(&bytes).context("cannot read --secret-file")?;
     Ok(AccessSecret::new(text.trim().to_owned()))
+}
+
+/// Reads at most `bytes_max` of a file, or of standard input if the path is `-`.
+fn read_start(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match path.to_str() {
+        Some("-") => io::stdin().take(bytes_max).read_to_end(&mut bytes)?,
+        _ => File::open(path)?.take(bytes_max).read_to_end(&mut bytes)?,
+    };
+    Ok(bytes)
 }
 
 /// The arguments for listing grants or credentials.
@@ -230,6 +243,8 @@ pub(crate) fn run(command: AccessCommand, connector: &Connector) -> anyhow::Resu
         AccessCommand::Token(TokenCommand::Add { args }) => add_token(&args, connector),
         AccessCommand::Token(TokenCommand::List(args)) => list_credentials(Token, args, connector),
         AccessCommand::Token(TokenCommand::Revoke(args)) => revoke_credential(Token, args, connector),
+        AccessCommand::Issuer(command) => web_identity::run_issuer(command, connector),
+        AccessCommand::Trust(command) => web_identity::run_trust(command, connector),
         AccessCommand::Cert(command) => certificates::run(command, connector),
     }
 }
@@ -376,11 +391,12 @@ fn revoke_credential(
     connector: &Connector,
 ) -> anyhow::Result<CommandOutcome> {
     session::run(&member, connector, async |session| {
-        let noun = kind.as_str();
+        let command = kind.as_str();
+        let noun = if kind == CredentialKind::Trust { "trust rule" } else { command };
         if CredentialKind::of_id(&id) != kind || session.policy().credentials().all(|(other, _)| other != id) {
             // The argument is not repeated, because it may be a secret that was passed by mistake.
             output::print_stderr(&format!(
-                "error: no {noun} has this ID; nothing was changed; see `quorate access {noun} list`"
+                "error: no {noun} has this ID; nothing was changed; see `quorate access {command} list`"
             ));
             return Ok(CommandOutcome::NotFound);
         }

@@ -65,7 +65,7 @@ enum BackupCommand {
     Init {
         /// Empty directory, or `s3://BUCKET/PREFIX` in an existing bucket. Default: --repository.
         location: Option<Location>,
-        /// Store the data unencrypted. Backups then leave out tokens and access keys.
+        /// Store the data unencrypted. Backups then leave out tokens, access keys, issuers and trust rules.
         #[arg(long)]
         no_encryption: bool,
         /// Replace a lost or corrupt config.json. All backups must be from one repository, and readable with the key.
@@ -289,7 +289,7 @@ impl BackupArgs {
         };
         let name = Repository::init(location, key, print_warning).await?.location().to_string();
         let advice = key_file.map_or_else(
-            || "it is not encrypted, so backups leave out tokens and access keys".to_owned(),
+            || "it is not encrypted, so backups leave out tokens, access keys, issuers and trust rules".to_owned(),
             |path| format!("keep a copy of {} in a safe place; no backup can be read without it", path.display()),
         );
         self.print(
