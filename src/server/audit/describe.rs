@@ -4,7 +4,7 @@
 
 use quorate_model::json::format_time;
 use quorate_pki::time::format_issue_time;
-use quorate_protocol::access::{AccessPolicy, CredentialKind, Quotas};
+use quorate_protocol::access::{AccessPolicy, Credential, CredentialKind, Issuer, Quotas, TrustRule, Verifier};
 use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::ring::{ClusterMetadata, Member, TableSettings};
 use quorate_protocol::settings::{ClusterSettings, Consequence, SettingsChange};
@@ -20,8 +20,8 @@ use super::{ADMIN_TARGET_BYTES_MAX, Action};
 /// The number of entries above which a policy change is recorded in groups. A restore can change tens of thousands,
 /// which would overflow the audit queue.
 const UNGROUPED_ENTRIES_MAX: usize = 256;
-/// The number of policy entries per group. Each has less than 256 bytes, so the group's target is never truncated.
-const GROUP_ENTRIES: usize = ADMIN_TARGET_BYTES_MAX / 256;
+/// The text between the targets of a group.
+const GROUP_SEPARATOR: &str = ", ";
 
 pub(super) fn create(body: &[u8]) -> Option<Vec<Action>> {
     let CreateRequest { spec, .. } = decode_control(body, "create").ok()?;
@@ -90,8 +90,8 @@ pub(super) fn check_table_admin(body: &[u8], verdict: Verdict) -> Option<Vec<Act
     })
 }
 
-pub(super) fn change_access(body: &[u8]) -> Option<Vec<Action>> {
-    grouped(policy_entries(&AccessPolicy::from_record(body).ok()?).collect())
+pub(super) fn change_access(body: &[u8], ours: Option<&ClusterMetadata>) -> Option<Vec<Action>> {
+    Some(grouped(policy_entries(&AccessPolicy::from_record(body).ok()?, ours.map(ClusterMetadata::access))))
 }
 
 pub(super) fn change_quotas(body: &[u8]) -> Option<Vec<Action>> {
@@ -100,7 +100,7 @@ pub(super) fn change_quotas(body: &[u8]) -> Option<Vec<Action>> {
         Some(limit) => Action::new("quota.set", format!("{subject} {}={limit}", subject.unit())),
         None => Action::new("quota.remove", subject.to_string()),
     });
-    grouped(actions.collect())
+    Some(grouped(actions.collect()))
 }
 
 pub(super) fn change_settings(body: &[u8]) -> Option<Vec<Action>> {
@@ -114,17 +114,25 @@ fn cluster_settings(settings: &ClusterSettings, allowed: &[Consequence]) -> Opti
     (!settings.is_empty()).then(|| Action::new("cluster.set", words.join(" ")))
 }
 
-fn grouped(mut entries: Vec<Action>) -> Option<Vec<Action>> {
+/// Combines the entries of a large change, as far as their escaped targets fit in one that is not truncated.
+pub(super) fn grouped(mut entries: Vec<Action>) -> Vec<Action> {
     if entries.len() <= UNGROUPED_ENTRIES_MAX {
-        return Some(entries);
+        return entries;
     }
     entries.sort();
-    let groups = entries.chunk_by(|one, next| one.name == next.name).flat_map(|same| same.chunks(GROUP_ENTRIES));
-    let combine = |group: &[Action]| {
-        let targets: Vec<_> = group.iter().map(|entry| entry.target.as_str()).collect();
-        Some(Action::new(group.first()?.name, targets.join(", ")))
-    };
-    groups.map(combine).collect()
+    let mut groups: Vec<Action> = Vec::new();
+    let mut room = 0;
+    for entry in entries {
+        let bytes = entry.target.escape_default().count() + GROUP_SEPARATOR.len();
+        if let Some(group) = groups.last_mut().filter(|group| group.name == entry.name && bytes <= room) {
+            group.target.extend([GROUP_SEPARATOR, entry.target.as_str()]);
+        } else {
+            groups.push(entry);
+            room = ADMIN_TARGET_BYTES_MAX;
+        }
+        room = room.saturating_sub(bytes);
+    }
+    groups
 }
 
 /// Returns what merging `theirs` would change. The result is empty on a member that already has the change.
@@ -199,24 +207,54 @@ pub(crate) fn table(name: &str, settings: Option<TableSettings>) -> Action {
     Action::new("table.set", format!("{name} conflicts={}{quorum}{ttl}{versions}", settings.conflicts.as_str()))
 }
 
-/// Returns one action per entry, so that the length limit of a target cannot hide any.
-fn policy_entries(policy: &AccessPolicy) -> impl Iterator<Item = Action> {
-    let grants = policy.grant_entries().map(|(principal, pattern, level)| match level {
-        Some(level) => Action::new("access.grant", format!("{principal} {level} {pattern}")),
-        None => Action::new("access.revoke", format!("{principal} {pattern}")),
+/// Returns one action per entry of `change`, so that the length limit of a target cannot hide any.
+pub(super) fn policy_entries(change: &AccessPolicy, current: Option<&AccessPolicy>) -> Vec<Action> {
+    let grants = change.grant_entries().map(|(principal, pattern, level)| match level {
+        Some(level) => Action::new("access.grant", format!("{principal} {level} {}", field(pattern))),
+        None => Action::new("access.revoke", format!("{principal} {}", field(pattern))),
     });
-    let certificates = policy.revoked_certificates().iter().map(|(identity, cutoff)| {
+    let certificates = change.revoked_certificates().iter().map(|(identity, cutoff)| {
         Action::new("access.cert.revoke", format!("{identity} issued_before={}", format_issue_time(cutoff)))
     });
-    grants.chain(certificates).chain(policy.credential_entries().map(|(id, credential)| {
+    let credentials = change.credential_entries().map(|(id, credential)| {
         let (add, revoke) = match CredentialKind::of_id(id) {
             CredentialKind::Token => ("access.token.add", "access.token.revoke"),
             CredentialKind::Key => ("access.key.add", "access.key.revoke"),
             CredentialKind::Issuer => ("access.issuer.add", "access.issuer.revoke"),
             CredentialKind::Trust => ("access.trust.add", "access.trust.revoke"),
         };
-        let Some(credential) = credential else { return Action::new(revoke, id) };
-        let expires = credential.expires().map_or_default(|time| format!(" expires={}", format_time(time)));
-        Action::new(add, format!("{} {id}{expires}", credential.principal))
-    }))
+        if let Some(credential) = credential {
+            return Action::new(add, credential_target(id, credential));
+        }
+        // A revocation has only the ID, and no command shows what a revoked issuer or rule was.
+        let Some(revoked) = current.and_then(|policy| policy.credential(id)) else { return Action::new(revoke, id) };
+        match &revoked.verifier {
+            Verifier::Issuer(issuer) if change.issuer(&issuer.url).is_some() => {
+                Action::new(revoke, credential_target(id, revoked) + " (replaced)")
+            }
+            Verifier::Issuer(_) | Verifier::Trust { .. } => Action::new(revoke, credential_target(id, revoked)),
+            Verifier::Token { .. } | Verifier::Key(_) | Verifier::ExpiringKey { .. } => Action::new(revoke, id),
+        }
+    });
+    grants.chain(certificates).chain(credentials).collect()
+}
+
+fn credential_target(id: &str, credential: &Credential) -> String {
+    let principal = &credential.principal;
+    match &credential.verifier {
+        Verifier::Issuer(Issuer { url, keys }) => format!("{} {id} keys={}", field(url), field(keys)),
+        Verifier::Trust { rule: TrustRule { issuer, audience, subject }, .. } => {
+            format!("{principal} {id} issuer={} audience={} subject={}", field(issuer), field(audience), field(subject))
+        }
+        Verifier::Token { .. } | Verifier::Key(_) | Verifier::ExpiringKey { .. } => {
+            let expires = credential.expires().map_or_default(|time| format!(" expires={}", format_time(time)));
+            format!("{principal} {id}{expires}")
+        }
+    }
+}
+
+/// Quotes a user's text if it could pass for several fields or entries. The log escapes the whole target later.
+fn field(value: &impl ToString) -> String {
+    let text = value.to_string();
+    if text.contains([' ', '"']) { format!("{text:?}") } else { text }
 }

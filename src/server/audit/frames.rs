@@ -68,7 +68,7 @@ fn actions(auditor: &Auditor, role: &Role, frame: &Frame, verdict: Verdict) -> O
         Kind::Compact => ("node.compact", describe::compact(body)),
         Kind::RecordBackup => ("backup.record", describe::record_backup(body)),
         Kind::ChangeTable => ("table.change", describe::change_table(body)),
-        Kind::ChangeAccess => ("access.change", describe::change_access(body)),
+        Kind::ChangeAccess => ("access.change", describe::change_access(body, auditor.cluster.metadata().as_deref())),
         Kind::Update if writes_to(frame, BUCKETS_TABLE) => ("bucket.change", bucket_actions(frame)),
         Kind::Update if writes_to(frame, BUCKET_CONFIGS_TABLE) => ("bucket.configure", config_actions(frame, verdict)),
         Kind::Update if writes_to(frame, DYNAMODB_CATALOG_TABLE) => (CATALOG_WRITE, catalog_actions(frame)),
