@@ -16,7 +16,7 @@ use quorate_frontend::{
 use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, AccessPolicy, Resource, SigningCredential};
+use quorate_protocol::access::{AccessLevel, AccessPolicy, QuotaSubject, Resource, SigningCredential};
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Instant, NodeId, TableOwner, WallTime};
@@ -183,7 +183,11 @@ impl QuotaMeters for NodeBackend {
         self.quotas.dynamodb_meter(table)
     }
 
-    fn bucket_quotas(&self) -> Vec<BucketName> {
+    fn storage_meter(&self, subject: &QuotaSubject) -> Option<Arc<StorageMeter>> {
+        self.quotas.storage_meter(subject)
+    }
+
+    fn bucket_quotas(&self) -> Vec<QuotaSubject> {
         self.quotas.buckets()
     }
 }

@@ -369,6 +369,53 @@ fn versions_and_markers_count_toward_a_quota_until_deleted_by_id() {
 
 #[test]
 #[ignore = "system"]
+fn pattern_limits_the_sum_of_its_buckets_and_refuses_new_ones() {
+    let site = Site::small();
+    let put = |target: &str, kib: usize| site.s3.request("PUT", target, None, &vec![0; kib * KIB]);
+    let wait_for_sum = |kib: usize| {
+        wait_for_slowly("the pattern is measured", || {
+            let quota = list(&site).pop().unwrap();
+            assert_eq!(quota["subject"], "bucket:data-*");
+            (quota["usage"] == kib * KIB).then_some(()).ok_or_else(|| quota.to_string())
+        });
+    };
+    for bucket in ["/data-empty", "/data-full", "/data-own"] {
+        put(bucket, 0).expect(200);
+    }
+    put("/data-full/a", 200).expect(200);
+    site.run("quota set bucket:data-own 1MiB");
+    site.run("quota set bucket:data-* 400KiB");
+    wait_for_sum(128 + 200);
+    for refusal in [put("/data-new", 0), put("/data-empty/a", 100)] {
+        let text = refusal.expect(403).to_string();
+        assert!(text.contains("<Code>QuotaExceeded</Code>") && text.contains("bucket:data-* share"), "{text}");
+    }
+    put("/data-empty", 0).expect(200);
+    put("/other", 0).expect(200);
+    put("/data-own/a", 300).expect(200);
+
+    // Only a grant that covers the whole pattern shows its quota.
+    for (principal, grants, is_shown) in
+        [("team", "bucket:data*", true), ("app1", "bucket:data- bucket:data-f*", false)]
+    {
+        site.cluster.access(&format!("grant {principal} read {grants}")).expect_code(0);
+        let page = crate::access_web::http_client(&site.cluster, principal).get("/metrics").expect(200).to_string();
+        assert_eq!(page.contains("bucket:data-*"), is_shown, "{page}");
+    }
+
+    site.run("quota remove bucket:data-own");
+    wait_for_sum(128 + 200 + 300);
+    for target in ["/data-own/a", "/data-own", "/data-full/a"] {
+        site.s3.request("DELETE", target, None, b"").expect(204);
+    }
+    wait_for_sum(2 * 128);
+    // No measurement has to come between these two.
+    put("/data-own", 0).expect(200);
+    wait_for_status(403, || put("/data-new", 0));
+}
+
+#[test]
+#[ignore = "system"]
 fn rate_quota_is_shared_by_all_nodes_and_protocols() {
     const RATE: u32 = 5;
     let site = Site::start(3, 2);

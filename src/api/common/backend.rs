@@ -12,7 +12,7 @@ use quorate_model::item_store::Attempt;
 use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, AccessPolicy, Resource, SigningCredential};
+use quorate_protocol::access::{AccessLevel, AccessPolicy, QuotaSubject, Resource, SigningCredential};
 use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Address, Instant, NodeId, WallTime};
 use quorate_protocol::view::View;
@@ -162,14 +162,18 @@ pub trait QuotaMeters: Debug + Send + Sync {
     /// Counts one API request toward the rate quota of `principal`. Fails with `Overloaded` if that is used up.
     fn admit_request(&self, principal: &Role) -> Result<(), Failure>;
 
-    /// Returns the meter of a bucket that has a storage quota. Requests to shards do not name their bucket.
+    /// Returns the meter of a bucket's own storage quota, or else that of the longest pattern that matches it. Requests
+    /// to shards do not name their bucket.
     fn bucket_meter(&self, bucket: &str) -> Option<Arc<StorageMeter>>;
 
     /// Returns the meter of a DynamoDB table that has a storage quota. Requests to shards name only its ID.
     fn dynamodb_meter(&self, table: &str) -> Option<Arc<StorageMeter>>;
 
-    /// Returns the buckets that have a storage quota.
-    fn bucket_quotas(&self) -> Vec<BucketName>;
+    /// Returns the meter of the storage quota that has exactly this subject.
+    fn storage_meter(&self, subject: &QuotaSubject) -> Option<Arc<StorageMeter>>;
+
+    /// Returns the buckets and the patterns of buckets that have a storage quota.
+    fn bucket_quotas(&self) -> Vec<QuotaSubject>;
 }
 
 /// The assignment of background jobs to this node, and their results.

@@ -17,7 +17,9 @@ use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_model::registers::test_util::{evaluate, scan_page};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, AccessPolicy, AccessSecret, GrantIndex, Resource, SigningCredential};
+use quorate_protocol::access::{
+    AccessLevel, AccessPolicy, AccessSecret, GrantIndex, QuotaSubject, Resource, SigningCredential,
+};
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::register::{ReceiptKey, RegisterState};
 use quorate_protocol::replica::{ScanOrder, stripe_position};
@@ -636,7 +638,11 @@ impl QuotaMeters for FakeBackend {
         None
     }
 
-    fn bucket_quotas(&self) -> Vec<BucketName> {
+    fn storage_meter(&self, _: &QuotaSubject) -> Option<Arc<crate::StorageMeter>> {
+        None
+    }
+
+    fn bucket_quotas(&self) -> Vec<QuotaSubject> {
         Vec::new()
     }
 }

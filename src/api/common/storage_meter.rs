@@ -1,4 +1,4 @@
-//! One node's account of the bytes in a table or bucket that has a storage quota.
+//! One node's account of the bytes in a table, a bucket or a pattern of buckets that has a storage quota.
 //!
 //! The usage is measured in the background, so it lags. The node therefore adds the *pending* bytes: those that it has
 //! admitted, and that the latest measurement may have missed. A write that does not fit the measured usage fails for
@@ -141,6 +141,19 @@ impl StorageMeter {
         }
     }
 
+    /// Returns the subject of the quota.
+    #[must_use]
+    pub const fn subject(&self) -> &QuotaSubject {
+        &self.subject
+    }
+
+    /// Returns whether the quota is that of a pattern. Its refusals have no figures, because the client may have no
+    /// access to the other buckets.
+    #[must_use]
+    pub const fn is_shared(&self) -> bool {
+        matches!(self.subject, QuotaSubject::BucketPattern(_))
+    }
+
     /// Changes the limit.
     pub fn set_limit(&self, limit: u64) {
         self.limit.store(limit, SeqCst);
@@ -195,8 +208,11 @@ impl StorageMeter {
     pub fn no_room(&self) -> Failure {
         self.rejections.fetch_add(1, SeqCst);
         let total = units::bytes(self.total_bytes());
-        let problem =
-            format!("with tombstones, receipts and replaced data it holds {total}, where twice the quota is the limit");
+        let excess = match self.is_shared() {
+            true => "they hold twice the quota, which is the limit".to_owned(),
+            false => format!("it holds {total}, where twice the quota is the limit"),
+        };
+        let problem = format!("with tombstones, receipts and replaced data {excess}");
         Failure::overloaded(self.describe(&problem, "delete data, retry later"), RETRY_AFTER)
     }
 
@@ -241,7 +257,10 @@ impl StorageMeter {
         let add = |pending: u64| pending.checked_add(more).filter(|sum| *sum <= space());
         self.pending.total.try_update(SeqCst, SeqCst, add).map(drop).map_err(|pending| {
             let [size, pending] = [total, pending].map(units::bytes);
-            let problem = format!("a write of {size} may not fit after {pending} of recent writes");
+            let problem = match self.is_shared() {
+                true => format!("a write of {size} may not fit after the recent writes"),
+                false => format!("a write of {size} may not fit after {pending} of recent writes"),
+            };
             Failure::overloaded(self.describe(&problem, "retry in a second"), RETRY_AFTER)
         })
     }
@@ -249,6 +268,12 @@ impl StorageMeter {
     #[cold]
     fn describe(&self, problem: &str, remedy: &str) -> String {
         let subject = &self.subject;
+        if self.is_shared() {
+            return format!(
+                "the buckets {subject} share a storage quota, and {problem}; {remedy}, or an administrator can run: \
+                 quorate quota set '{subject}' SIZE"
+            );
+        }
         let [used, limit] = [self.measured.load(SeqCst), self.limit.load(SeqCst)].map(units::bytes);
         format!(
             "{subject} uses {used} of its storage quota of {limit}, and {problem}; {remedy}, or an administrator \
@@ -285,7 +310,7 @@ impl StorageMeter {
         self.pending.expire(started);
         self.overhead[Overhead::Unmeasured as usize].expire(started);
         let size = bytes.saturating_add(overhead);
-        let is_bucket = matches!(self.subject, QuotaSubject::Bucket(_));
+        let is_bucket = matches!(self.subject, QuotaSubject::Bucket(_) | QuotaSubject::BucketPattern(_));
         self.earlier_bytes.store(if is_bucket { history.record_size(size, started) } else { size }, SeqCst);
     }
 
@@ -425,20 +450,36 @@ mod tests {
     #[test]
     fn bucket_has_room_for_its_quota_twice_within_a_chunk_lifetime() {
         const QUOTA: u64 = 1 << 30;
-        let meter = StorageMeter::new("bucket:photos".parse().unwrap(), QUOTA);
-        let start = Instant::now();
-        let measure = |bytes, seconds| {
-            meter.sample(start + Duration::from_secs(seconds), HOUR);
-            meter.record(bytes, 0, start + Duration::from_secs(seconds));
-        };
-        measure(QUOTA, 0);
-        measure(0, 20);
-        meter.admit(QUOTA).unwrap();
-        meter.add_overhead(Overhead::Garbage, QUOTA);
-        measure(0, 40);
-        assert_eq!(meter.admit(QUOTA).unwrap_err().code, FailureCode::Overloaded);
-        measure(0, 200);
-        meter.admit(QUOTA).unwrap();
+        for subject in ["bucket:photos", "bucket:data-*"] {
+            let meter = StorageMeter::new(subject.parse().unwrap(), QUOTA);
+            let start = Instant::now();
+            let measure = |bytes, seconds| {
+                meter.sample(start + Duration::from_secs(seconds), HOUR);
+                meter.record(bytes, 0, start + Duration::from_secs(seconds));
+            };
+            measure(QUOTA, 0);
+            measure(0, 20);
+            meter.admit(QUOTA).unwrap();
+            meter.add_overhead(Overhead::Garbage, QUOTA);
+            measure(0, 40);
+            assert_eq!(meter.admit(QUOTA).unwrap_err().code, FailureCode::Overloaded);
+            measure(0, 200);
+            meter.admit(QUOTA).unwrap();
+        }
+    }
+
+    #[test]
+    fn refusals_of_a_pattern_have_no_figure_but_the_size_of_the_write() {
+        let meter = StorageMeter::new("bucket:data-*".parse().unwrap(), LIMIT);
+        meter.record(123, 0, Instant::now());
+        meter.admit(456).unwrap();
+        for (refusal, expected) in
+            [(meter.admit(900).unwrap_err(), "900"), (meter.admit(800).unwrap_err(), "800"), (meter.no_room(), "")]
+        {
+            let message = refusal.message;
+            assert_eq!(message.replace(|c: char| !c.is_ascii_digit(), ""), expected, "{message}");
+            assert!(message.ends_with("quorate quota set 'bucket:data-*' SIZE"), "{message}");
+        }
     }
 
     #[test]

@@ -160,6 +160,11 @@ pub(crate) fn may_see_quota(state: &AppState, principal: &Role, subject: &QuotaS
     match subject {
         QuotaSubject::Table(name) => state.backend.may_read(principal, Resource::Table(name.as_bytes())),
         QuotaSubject::Bucket(name) => state.backend.may_read(principal, Resource::Bucket(name)),
+        // The sum reveals the sizes of all these buckets. No bucket has `*` in its name, so only a grant on the same or
+        // a shorter prefix matches.
+        QuotaSubject::BucketPattern(prefix) => {
+            state.backend.may_read(principal, Resource::Bucket(&format!("{prefix}*")))
+        }
         QuotaSubject::DynamoDb(name) => state.backend.may_read(principal, Resource::DynamoDb(name)),
         QuotaSubject::Principal(name) => !matches!(principal, Role::Client(own) if **own != **name),
     }

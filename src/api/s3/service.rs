@@ -274,7 +274,7 @@ impl S3Service {
         if let (AddressingStyle::AssumedPath(_), Some(bucket)) = (&request.address.style, &request.address.bucket) {
             record_bucket(bucket, ResourceAccess::Authorized);
         }
-        storage_quota::admit_write(request)?;
+        let _bucket_space = storage_quota::admit_write(request, body_bytes).await?;
         let _upload = transfer::start_presigned_upload(request, body_bytes)?;
         let charge = transfer::reserve_request(request, operation, body_bytes).await?;
         // A request that waits for memory takes no slot, so that those without a body can still run.

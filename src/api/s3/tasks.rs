@@ -10,11 +10,12 @@ use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{
     BucketName, BucketUsage, GcStats, ObjectJobEvent, ObjectJobHost, ObjectJobs, ObjectStore,
 };
+use quorate_protocol::access::QuotaSubject;
 
 use crate::state::S3Shared;
 
 impl S3Shared {
-    /// Runs object GC, lifecycle rules and the measurement of buckets  until the node stops.
+    /// Runs object GC, lifecycle rules and the measurement of buckets until the node stops.
     ///
     /// A node without an S3 listener needs them too, because it also owns the manifests of buckets.
     pub async fn run_jobs(self: Arc<Self>) {
@@ -41,12 +42,16 @@ impl ObjectJobHost for S3Shared {
         self.backend.view().is_some_and(|view| view.others().next().is_none() || self.backend.is_clock_confirmed())
     }
 
-    fn quotas(&self) -> Vec<BucketName> {
+    fn quotas(&self) -> Vec<QuotaSubject> {
         self.backend.bucket_quotas()
     }
 
-    fn is_quota_overdue(&self, bucket: &BucketName) -> Option<bool> {
-        self.backend.bucket_meter(bucket.as_str()).map(|meter| meter.is_overdue(Instant::now()))
+    fn quota_of(&self, bucket: &BucketName) -> Option<QuotaSubject> {
+        self.backend.bucket_meter(bucket.as_str()).map(|meter| meter.subject().clone())
+    }
+
+    fn is_quota_overdue(&self, subject: &QuotaSubject) -> Option<bool> {
+        self.backend.storage_meter(subject).map(|meter| meter.is_overdue(Instant::now()))
     }
 
     fn usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
@@ -65,10 +70,10 @@ impl ObjectJobHost for S3Shared {
                 self.lock_stats().expired += stats.expired;
                 self.lock_stats().abandoned_uploads += stats.aborted;
             }
-            ObjectJobEvent::Measured { started, bytes, overhead } => {
+            ObjectJobEvent::Measured { subject, started, bytes, overhead } => {
                 // In this order of the two clocks, a delay between them can only make the measurement look older.
                 let started = Instant::now().checked_sub(self.backend.instant().since(started));
-                if let Some((meter, started)) = self.backend.bucket_meter(bucket).zip(started) {
+                if let Some((meter, started)) = self.backend.storage_meter(subject).zip(started) {
                     meter.record(bytes, overhead, started);
                 }
             }

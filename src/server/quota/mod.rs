@@ -1,8 +1,9 @@
 //! Enforcement of storage quotas and rate quotas on the node that receives a request. Members trust each other's
 //! checks. `src/docs/operate/quotas.md` states the guarantees.
 //!
-//! Each quota has a meter on every node. One member measures a table (`measure`) or a bucket (`ObjectJobs`), and all
-//! members exchange their measurements and the demand of principals every second ([`run`]).
+//! Each quota has a meter on every node. One member measures a table (`measure`), or a bucket or pattern of buckets
+//! (`ObjectJobs`), and all members exchange their measurements and the demand of principals every second ([`run`]).
+//! A bucket counts toward one quota only, so each write has at most one meter.
 //!
 //! Every write also needs room for its overhead, as [`StorageMeter`] describes. A delete that frees space is exempt
 //! (`held_deletes`).
@@ -14,7 +15,7 @@ mod measure;
 mod rate_meter;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -25,7 +26,7 @@ use quorate_dynamodb::streams::STREAM_BYTES_MIN;
 use quorate_dynamodb::tables::TableName;
 use quorate_frontend::{NodeItemStore, StorageMeter};
 use quorate_http::MemberQuery;
-use quorate_model::objects::{BucketName, added_bytes};
+use quorate_model::objects::added_bytes;
 use quorate_model::registers::is_lock_value;
 use quorate_pki::Role;
 use quorate_protocol::access::{Overhead, OverheadStatus, QuotaStatus, QuotaSubject, Quotas};
@@ -101,13 +102,33 @@ impl<'a> TableWrite<'a> {
 struct Meters {
     tables: BTreeMap<String, Arc<StorageMeter>>,
     buckets: BTreeMap<String, Arc<StorageMeter>>,
+    /// The meters of the patterns of buckets, by prefix.
+    patterns: BTreeMap<String, Arc<StorageMeter>>,
+    /// The distinct lengths of those prefixes. They bound the lookups for a bucket, however many patterns there are.
+    prefix_lengths: BTreeSet<usize>,
     dynamodb: BTreeMap<String, Arc<StorageMeter>>,
     principals: BTreeMap<String, Arc<RateMeter>>,
 }
 
 impl Meters {
     fn storage(&self) -> impl Iterator<Item = &Arc<StorageMeter>> {
-        self.tables.values().chain(self.buckets.values()).chain(self.dynamodb.values())
+        [&self.tables, &self.buckets, &self.patterns, &self.dynamodb].into_iter().flat_map(BTreeMap::values)
+    }
+
+    fn storage_meter(&self, subject: &QuotaSubject) -> Option<&Arc<StorageMeter>> {
+        match subject {
+            QuotaSubject::Table(name) => self.tables.get(name),
+            QuotaSubject::Bucket(name) => self.buckets.get(name),
+            QuotaSubject::BucketPattern(prefix) => self.patterns.get(prefix),
+            QuotaSubject::DynamoDb(name) => self.dynamodb.get(name),
+            QuotaSubject::Principal(_) => None,
+        }
+    }
+
+    /// Returns the meter of a bucket's own quota, or else that of the longest pattern that matches it.
+    fn bucket_meter(&self, bucket: &str) -> Option<&Arc<StorageMeter>> {
+        let mut prefixes = self.prefix_lengths.iter().rev().filter_map(|length| bucket.get(..*length));
+        self.buckets.get(bucket).or_else(|| prefixes.find_map(|prefix| self.patterns.get(prefix)))
     }
 
     /// Admits a write to a table. Deletes, resolves and the queues of locks need only room for their overhead.
@@ -140,7 +161,7 @@ impl Meters {
     fn admit_object_update(&self, body: &RequestBody) -> Result<(), Failure> {
         if let RequestBody::Update(UpdateRequest { address, change: Change::Put { value, .. }, .. }) = body
             && address.table().as_str() == OBJECTS_TABLE
-            && let Some(meter) = str::from_utf8(address.key()).ok().and_then(|bucket| self.buckets.get(bucket))
+            && let Some(meter) = str::from_utf8(address.key()).ok().and_then(|bucket| self.bucket_meter(bucket))
         {
             return meter.admit(added_bytes(address, value));
         }
@@ -162,16 +183,11 @@ impl Meters {
         let mut demands = BTreeMap::<String, u64>::new();
         let mut overheads = BTreeMap::<QuotaSubject, Vec<OverheadStatus>>::new();
         for QuotaStatus { subject, usage, overhead, age, local_demand, .. } in reports.into_iter().flatten() {
-            let meter = match &subject {
-                QuotaSubject::Table(name) => self.tables.get(name),
-                QuotaSubject::Bucket(name) => self.buckets.get(name),
-                QuotaSubject::DynamoDb(name) => self.dynamodb.get(name),
-                QuotaSubject::Principal(name) => {
-                    let demand = demands.entry(name.clone()).or_default();
-                    *demand = demand.saturating_add(local_demand);
-                    None
-                }
-            };
+            if let QuotaSubject::Principal(name) = &subject {
+                let demand = demands.entry(name.clone()).or_default();
+                *demand = demand.saturating_add(local_demand);
+            }
+            let meter = self.storage_meter(&subject);
             overheads.entry(subject).or_default().push(overhead);
             // Counting from `sent` makes a measurement look older with each hop, so it never replaces a later one.
             if let (Some(meter), Some(bytes), Some(started)) = (meter, usage, sent.checked_sub(age)) {
@@ -179,7 +195,7 @@ impl Meters {
             }
         }
         for meter in self.storage() {
-            meter.set_remote_overhead(overheads.get(&meter.status(sent).subject).map_or(&[], Vec::as_slice));
+            meter.set_remote_overhead(overheads.get(meter.subject()).map_or(&[], Vec::as_slice));
         }
         for (name, meter) in &self.principals {
             meter.set_share(demands.get(name).copied().unwrap_or_default(), others);
@@ -202,17 +218,20 @@ impl QuotaControl {
         let old = self.meters();
         let mut new = Meters::default();
         for (subject, limit) in quotas.limits() {
-            let storage = |old: Option<&Arc<StorageMeter>>| {
-                let meter = old.cloned().unwrap_or_else(|| Arc::new(StorageMeter::new(subject.clone(), limit)));
+            let storage = || {
+                let kept = old.storage_meter(subject).cloned();
+                let meter = kept.unwrap_or_else(|| Arc::new(StorageMeter::new(subject.clone(), limit)));
                 meter.set_limit(limit);
                 meter
             };
             match subject {
-                QuotaSubject::Table(name) => drop(new.tables.insert(name.clone(), storage(old.tables.get(name)))),
-                QuotaSubject::Bucket(name) => drop(new.buckets.insert(name.clone(), storage(old.buckets.get(name)))),
-                QuotaSubject::DynamoDb(name) => {
-                    drop(new.dynamodb.insert(name.clone(), storage(old.dynamodb.get(name))));
+                QuotaSubject::Table(name) => drop(new.tables.insert(name.clone(), storage())),
+                QuotaSubject::Bucket(name) => drop(new.buckets.insert(name.clone(), storage())),
+                QuotaSubject::BucketPattern(prefix) => {
+                    new.patterns.insert(prefix.clone(), storage());
+                    new.prefix_lengths.insert(prefix.len());
                 }
+                QuotaSubject::DynamoDb(name) => drop(new.dynamodb.insert(name.clone(), storage())),
                 QuotaSubject::Principal(name) => {
                     let kept = old.principals.get(name).filter(|meter| meter.limit == limit).cloned();
                     let meter = kept.unwrap_or_else(|| Arc::new(RateMeter::new(subject.clone(), limit)));
@@ -256,13 +275,18 @@ impl QuotaControl {
         self.check(|meters| meters.admit_write(body))
     }
 
-    /// Returns the buckets that have a quota.
-    pub(crate) fn buckets(&self) -> Vec<BucketName> {
-        self.meters().buckets.keys().filter_map(|name| BucketName::new(name).ok()).collect()
+    /// Returns the buckets and the patterns of buckets that have a quota.
+    pub(crate) fn buckets(&self) -> Vec<QuotaSubject> {
+        let meters = self.meters();
+        meters.buckets.values().chain(meters.patterns.values()).map(|meter| meter.subject().clone()).collect()
+    }
+
+    pub(crate) fn storage_meter(&self, subject: &QuotaSubject) -> Option<Arc<StorageMeter>> {
+        self.with_meters(|meters| meters.storage_meter(subject).cloned())?
     }
 
     pub(crate) fn bucket_meter(&self, bucket: &str) -> Option<Arc<StorageMeter>> {
-        self.with_meters(|meters| meters.buckets.get(bucket).cloned())?
+        self.with_meters(|meters| meters.bucket_meter(bucket).cloned())?
     }
 
     pub(crate) fn dynamodb_meter(&self, table: &str) -> Option<Arc<StorageMeter>> {
@@ -357,5 +381,50 @@ async fn run_exchanges(quotas: &QuotaControl, peers: &Peers) {
         let replies = join_all(queries).await.into_iter().flatten();
         meters
             .merge_reports(replies.filter_map(|reply| decode_control(&reply.body, "quota usage").ok()).collect(), now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::types::WallTime;
+
+    use super::*;
+
+    fn quotas(subjects: &[&str]) -> Quotas {
+        let set =
+            |subject: &&str| Quotas::default().change(&subject.parse().unwrap(), Some(9), WallTime::from_millis(5));
+        subjects.iter().map(set).fold(Quotas::default(), Quotas::join)
+    }
+
+    #[test]
+    fn bucket_counts_toward_its_own_quota_or_else_the_longest_pattern() {
+        let control = QuotaControl::default();
+        let subject_of = |bucket| control.bucket_meter(bucket).map(|meter| meter.subject().to_string());
+        control.set_quotas(&quotas(&["bucket:*", "bucket:data-*", "bucket:data-raw*", "bucket:data-raw-1"]));
+        for (bucket, subject) in [
+            ("data-raw-1", "bucket:data-raw-1"),
+            ("data-raw-10", "bucket:data-raw*"),
+            ("data-raw", "bucket:data-raw*"),
+            ("data-reports", "bucket:data-*"),
+            ("data", "bucket:*"),
+        ] {
+            assert_eq!(subject_of(bucket).as_deref(), Some(subject));
+        }
+        control.set_quotas(&quotas(&["bucket:data-*"]));
+        assert_eq!(subject_of("data-raw-1").as_deref(), Some("bucket:data-*"));
+        assert_eq!(subject_of("data"), None);
+    }
+
+    #[test]
+    fn pattern_keeps_the_usage_that_another_member_has_reported() {
+        let [measurer, other] = [(); 2].map(|()| QuotaControl::default());
+        for control in [&measurer, &other] {
+            control.set_quotas(&quotas(&["bucket:data", "bucket:data*"]));
+        }
+        measurer.bucket_meter("data-1").unwrap().record(7, 0, Instant::now());
+        other.meters().merge_reports(vec![measurer.status()], Instant::now());
+        other.set_quotas(&quotas(&["bucket:data", "bucket:data*", "bucket:data-*"]));
+        let usages: Vec<_> = other.status().iter().map(|status| status.usage).collect();
+        assert_eq!(usages, [None, Some(7), None]);
     }
 }

@@ -1,4 +1,5 @@
-//! The storage quota of a bucket. Uploads add to its usage, and every write adds to its overhead.
+//! The storage quota of a bucket. Uploads add to its usage, and every write adds to its overhead. If the quota is that
+//! of a pattern, creating a bucket adds to its usage too.
 
 use std::io;
 use std::pin::Pin;
@@ -11,8 +12,8 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use quorate_frontend::{NodeItemStore, StorageMeter, StorageReservation};
 use quorate_model::objects::{
-    ConditionalDelete, Deletion, EarlierAttempt, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectPath,
-    ObjectStore, VersionId, manifest_bytes,
+    BUCKET_BYTES_MIN, ConditionalDelete, Deletion, EarlierAttempt, ObjectCondition, ObjectError, ObjectLabels,
+    ObjectName, ObjectPath, ObjectStore, VersionId, manifest_bytes,
 };
 use quorate_protocol::wire::{Failure, FailureCode};
 
@@ -30,16 +31,9 @@ impl UploadSpace {
     /// Reserves `size` bytes in the request's bucket.
     pub(crate) async fn reserve(request: &S3Request, size: u64) -> S3Result<Self> {
         let Some(meter) = request.bucket_meter() else { return Ok(Self(None)) };
-        let mut retries = 0;
-        loop {
-            match StorageReservation::new(meter.clone(), size) {
-                Ok(reservation) => return Ok(Self(Some(Arc::new(reservation)))),
-                Err(failure) if failure.code.is_retryable() && retries < RETRIES_MAX => {
-                    tokio::time::sleep(Duration::from_millis(failure.retry_after_ms.into())).await;
-                }
-                Err(failure) => return Err(Box::pin(refuse_upload(request, failure)).await),
-            }
-            retries += 1;
+        match wait_for_space(meter, size).await {
+            Ok(reservation) => Ok(Self(Some(Arc::new(reservation)))),
+            Err(failure) => Err(Box::pin(refuse_upload(request, failure)).await),
         }
     }
 
@@ -58,6 +52,20 @@ impl UploadSpace {
             reservation.grow_to(received).map_err(|failure| io::Error::other(quota_error(failure)))?;
             Ok(bytes)
         }))
+    }
+}
+
+/// Reserves `size` bytes. Waits for a new measurement if only the recent writes rule that out.
+async fn wait_for_space(meter: Arc<StorageMeter>, size: u64) -> Result<StorageReservation, Failure> {
+    let mut retries = 0;
+    loop {
+        match StorageReservation::new(meter.clone(), size) {
+            Err(failure) if failure.code.is_retryable() && retries < RETRIES_MAX => {
+                tokio::time::sleep(Duration::from_millis(failure.retry_after_ms.into())).await;
+            }
+            result => return result,
+        }
+        retries += 1;
     }
 }
 
@@ -115,12 +123,40 @@ pub(crate) fn write_meter(request: &S3Request) -> Option<Arc<StorageMeter>> {
     if request.operation.access == AccessRule::Write { request.bucket_meter() } else { None }
 }
 
-/// Refuses a write if its bucket has no room for more overhead, unless the operation frees space.
-pub(crate) fn admit_write(request: &S3Request) -> S3Result<()> {
-    let Some(meter) = write_meter(request) else { return Ok(()) };
+/// Refuses a write if its bucket has no room for more overhead, unless the operation frees space. Returns the space of
+/// a new bucket, which must live until the request ends. `body_bytes` is the size of the body, if that is known.
+pub(crate) async fn admit_write(request: &S3Request, body_bytes: Option<u64>) -> S3Result<Option<StorageReservation>> {
+    let Some(meter) = write_meter(request) else { return Ok(None) };
     match request.operation.name {
-        "DeleteObject" | "DeleteObjects" | "DeleteBucket" | "AbortMultipartUpload" => Ok(()),
-        _ => meter.require_room(0).map_err(quota_error),
+        "DeleteObject" | "DeleteObjects" | "DeleteBucket" | "AbortMultipartUpload" => Ok(None),
+        "CreateBucket" if meter.is_shared() => Box::pin(reserve_bucket(request, meter, body_bytes)).await,
+        _ => meter.require_room(0).map(|()| None).map_err(quota_error),
+    }
+}
+
+/// Reserves the space of a new bucket in the quota of its pattern. Many tools create their bucket before each use, so
+/// one that exists never gets `QuotaExceeded`.
+async fn reserve_bucket(
+    request: &S3Request,
+    meter: Arc<StorageMeter>,
+    body_bytes: Option<u64>,
+) -> S3Result<Option<StorageReservation>> {
+    let exists = match request.objects().find_bucket(request.bucket()).await {
+        Ok(_) => true,
+        Err(ObjectError::NoSuchBucket(_)) => false,
+        Err(error) => return Err(to_s3_error(error)),
+    };
+    // A request with a body needs the space anyway. Its client could delay the body, and delete the bucket meanwhile.
+    if exists && body_bytes == Some(0) {
+        return meter.require_room(0).map(|()| None).map_err(quota_error);
+    }
+    match wait_for_space(meter, BUCKET_BYTES_MIN).await {
+        Ok(reservation) => Ok(Some(reservation)),
+        Err(_) if exists => Err(to_s3_error(ObjectError::BucketExists(request.bucket().clone()))),
+        Err(mut failure) => {
+            failure.message.insert_str(0, "cannot create the bucket, which takes space even while it is empty: ");
+            Err(quota_error(failure))
+        }
     }
 }
 

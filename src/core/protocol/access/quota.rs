@@ -28,8 +28,8 @@ const SUBJECTS_MAX: usize = 8_192;
 pub enum QuotaError {
     /// The subject has an unknown type or an invalid name.
     #[error(
-        "invalid subject; use table:NAME, bucket:NAME, dynamodb:NAME or principal:NAME, without * and not for an \
-         internal table"
+        "invalid subject; use table:NAME, bucket:NAME, bucket:PREFIX*, dynamodb:NAME or principal:NAME; only buckets \
+         have patterns, and folders and internal tables cannot have a quota"
     )]
     Subject,
     /// A rate quota is zero.
@@ -43,7 +43,7 @@ pub enum QuotaError {
     TooManySubjects,
 }
 
-/// The table, bucket or principal that a quota limits. The text form is `table:NAME`, for example.
+/// The table, buckets or principal that a quota limits. The text form is `table:NAME`, for example.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum QuotaSubject {
@@ -51,6 +51,9 @@ pub enum QuotaSubject {
     Table(String),
     /// A bucket, with a limit in bytes.
     Bucket(String),
+    /// The buckets whose names have this prefix, with a limit in bytes for their sum. A bucket is left out if it has a
+    /// quota of its own, or if a longer pattern matches it. The text form is `bucket:PREFIX*`.
+    BucketPattern(String),
     /// The DynamoDB table that has this name at the time, with a limit in bytes.
     DynamoDb(String),
     /// A principal, with a limit in requests per second.
@@ -66,7 +69,7 @@ impl QuotaSubject {
 
     /// Returns the fix without whose formats a policy cannot have this subject, if there is one.
     pub(super) const fn required_fix(&self) -> Option<GatedFix> {
-        None
+        if matches!(self, Self::BucketPattern(_)) { Some(GatedFix::SharedCluster) } else { None }
     }
 
     /// Returns the unit of the limit, as JSON output and the audit log name it.
@@ -81,6 +84,7 @@ impl fmt::Display for QuotaSubject {
         match self {
             Self::Table(name) => write!(f, "table:{name}"),
             Self::Bucket(name) => write!(f, "bucket:{name}"),
+            Self::BucketPattern(prefix) => write!(f, "bucket:{prefix}*"),
             Self::DynamoDb(name) => write!(f, "dynamodb:{name}"),
             Self::Principal(name) => write!(f, "principal:{name}"),
         }
@@ -98,6 +102,7 @@ impl FromStr for QuotaSubject {
         match text.parse::<ResourcePattern>() {
             Ok(ResourcePattern { kind: ResourceKind::Table, name, is_prefix: false }) => Ok(Self::Table(name)),
             Ok(ResourcePattern { kind: ResourceKind::Bucket, name, is_prefix: false }) => Ok(Self::Bucket(name)),
+            Ok(ResourcePattern { kind: ResourceKind::Bucket, name, is_prefix: true }) => Ok(Self::BucketPattern(name)),
             Ok(ResourcePattern { kind: ResourceKind::DynamoDb, name, is_prefix: false }) => Ok(Self::DynamoDb(name)),
             _ => Err(QuotaError::Subject),
         }
@@ -236,7 +241,7 @@ pub struct OverheadStatus {
 /// A quota and its usage, as one node knows them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaStatus {
-    /// The table, bucket or principal.
+    /// The table, buckets or principal.
     pub subject: QuotaSubject,
     /// The limit, in the unit of the subject.
     pub limit: u64,
@@ -261,14 +266,26 @@ mod tests {
     }
 
     #[test]
-    fn subject_names_exactly_one_table_bucket_or_principal() {
-        for valid in ["table:a.cas", "bucket:photos", "dynamodb:Orders", "principal:shop"] {
+    fn subject_is_one_name_or_a_pattern_of_buckets() {
+        for valid in ["table:a.cas", "bucket:photos", "bucket:a-*", "bucket:*", "dynamodb:Orders", "principal:shop"] {
             assert_eq!(valid.parse::<QuotaSubject>().unwrap().to_string(), valid);
         }
-        for invalid in ["a", "table:", "table:a*", "bucket:*", "principal:*", "principal:\x1b", "table:quorate.audit"] {
+        for invalid in ["a", "table:", "table:a*", "principal:*", "principal:\x1b", "table:quorate.audit"] {
             assert_eq!(invalid.parse::<QuotaSubject>(), Err(QuotaError::Subject), "{invalid}");
         }
-        assert_eq!("dynamodb:Orders*".parse::<QuotaSubject>(), Err(QuotaError::Subject));
+        for invalid in ["dynamodb:Orders*", "bucket:lake/*", "bucket:lake/raw/*", "bucket:*-logs", "bucket:a**"] {
+            assert_eq!(invalid.parse::<QuotaSubject>(), Err(QuotaError::Subject), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn pattern_needs_the_new_format_level_even_as_a_removal() {
+        let level = |subject, limit| {
+            crate::access::AccessPolicy::default().with_quotas(set(&Quotas::default(), subject, limit)).format_level()
+        };
+        let required = GatedFix::SharedCluster.level();
+        assert_eq!([level("bucket:data-*", Some(1)), level("bucket:*", None)], [required; 2]);
+        assert!(level("bucket:data", Some(1)) < required);
     }
 
     #[test]

@@ -2,17 +2,20 @@
 //!
 //! The jobs of a bucket belong to the owners of its manifests. They keep their cursors in memory. Object GC and
 //! lifecycle rules leave no progress that a standby could watch, so it makes its own passes. A bucket is listed once
-//! for both its quota and its metrics, so writes maintain no counters.
+//! for both its own quota and its metrics, so writes maintain no counters. One further job adds up all buckets of a
+//! pattern that has a quota.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::MutexGuard;
-use quorate_protocol::types::Instant;
+use quorate_protocol::access::QuotaSubject;
+use quorate_protocol::types::{Address, Instant};
 
+use super::buckets::bucket_address;
 use super::store::StoreError;
-use super::usage::UsagePass;
+use super::usage::{PatternPass, UsagePass};
 use super::{
     BucketName, BucketUsage, GcCursor, GcStats, LifecycleCursor, LifecycleStats, ObjectError, ObjectStore,
     first_manifest_address,
@@ -25,7 +28,7 @@ use crate::registers::SpawningStore;
 const LISTING_PAUSE: Duration = Duration::from_secs(20);
 /// The pause between two passes that delete. With those of the standbys, there is one about every 20 seconds.
 const PASS_PAUSE: Duration = Duration::from_secs(30);
-/// The pause after the measurement of a bucket with a quota, which ends in the next round.
+/// The pause after the measurement of a bucket or pattern with a quota, which ends in the next round.
 const QUOTA_PAUSE: Duration = Duration::from_millis(500);
 /// The pause after a pass over the deleted buckets, as a multiple of its duration. A pass can be slow, because it has
 /// to skip the tombstone of every deleted object until tombstones are purged.
@@ -39,6 +42,8 @@ const USAGE: JobKind = kind("bucket_usage", 1);
 const QUOTA: JobKind = JobKind { is_serial: true, ..JobKind::new("bucket_quota", 10) };
 /// The ID of the single lifecycle pass of the node that has received new rules.
 const NEW_RULES: u128 = 1;
+/// The ID of the job that measures a pattern. Its subject is the prefix, which may also be the name of a bucket.
+const PATTERN: u128 = 2;
 
 /// Returns a kind that is slow to retry, because a pass of object GC starts again, and a lifecycle pass soon gives up.
 const fn kind(name: &'static str, percent: u32) -> JobKind {
@@ -54,11 +59,14 @@ pub trait ObjectJobHost: Send + Sync + 'static {
     /// chunks that are still being written or read.
     fn can_collect(&self) -> bool;
 
-    /// Returns the buckets that have a storage quota.
-    fn quotas(&self) -> Vec<BucketName>;
+    /// Returns the buckets and the patterns of buckets that have a storage quota.
+    fn quotas(&self) -> Vec<QuotaSubject>;
 
-    /// Returns whether the measurements for a bucket's quota have stopped arriving, or `None` if it has no quota.
-    fn is_quota_overdue(&self, bucket: &BucketName) -> Option<bool>;
+    /// Returns the subject of the one quota toward which a bucket counts.
+    fn quota_of(&self, bucket: &BucketName) -> Option<QuotaSubject>;
+
+    /// Returns whether the measurements for the quota of `subject` have stopped arriving, or `None` if it has no quota.
+    fn is_quota_overdue(&self, subject: &QuotaSubject) -> Option<bool>;
 
     /// Locks the usage of the buckets for which this node has rank 0.
     fn usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>>;
@@ -74,8 +82,10 @@ pub enum ObjectJobEvent<'a> {
     Collected(GcStats),
     /// A step of a lifecycle pass has ended.
     Expired(LifecycleStats),
-    /// The measurement of a bucket with a quota has ended.
+    /// The measurement of a bucket or pattern with a quota has ended.
     Measured {
+        /// The bucket or pattern.
+        subject: &'a QuotaSubject,
         /// The time at which it began.
         started: Instant,
         /// The bytes that count toward the quota.
@@ -96,6 +106,7 @@ enum Task {
     Gc(GcCursor),
     Lifecycle(LifecycleCursor),
     Measure(Option<UsagePass>),
+    MeasurePattern(Option<Box<PatternPass>>),
 }
 
 /// The cause of a failed slice.
@@ -145,7 +156,7 @@ impl<S: SpawningStore + ScanStore> ObjectJobs<S> {
     pub fn run_round(&self) -> BTreeMap<&'static str, Duration> {
         let now = self.cx.objects.items.instant();
         let quotas = self.cx.host.quotas();
-        let wanted = quotas.iter().filter_map(|bucket| self.cx.job(&QUOTA, bucket, Task::Measure(None))).collect();
+        let wanted = quotas.iter().filter_map(|subject| self.cx.quota_job(subject)).collect();
         self.runner.schedule().replace(|key| *key.kind == QUOTA, wanted, now);
         self.runner.spawn_workers(&self.cx);
         let objects = self.cx.objects.clone();
@@ -164,13 +175,31 @@ struct Context<S> {
 
 impl<S: SpawningStore + ScanStore> Context<S> {
     fn owners(&self, bucket: &BucketName) -> Option<JobOwners> {
-        Some(JobOwners::Partition(self.objects.items.scan_order().ok()?.partition(&first_manifest_address(bucket))))
+        self.owners_of(&first_manifest_address(bucket))
+    }
+
+    fn owners_of(&self, address: &Address) -> Option<JobOwners> {
+        Some(JobOwners::Partition(self.objects.items.scan_order().ok()?.partition(address)))
     }
 
     /// Describes a job of a bucket, if this node is one of its owners.
     fn job(&self, kind: &'static JobKind, bucket: &BucketName, task: Task) -> Option<JobSpec<Task>> {
         let owners = self.owners(bucket).filter(|owners| self.host.rank(*owners).is_some())?;
         Some(JobSpec::new(kind, bucket.as_str(), 0, owners, task))
+    }
+
+    /// Describes the job that measures a bucket or pattern for its quota, if this node is one of its owners.
+    fn quota_job(&self, subject: &QuotaSubject) -> Option<JobSpec<Task>> {
+        match subject {
+            QuotaSubject::Bucket(name) => self.job(&QUOTA, &BucketName::new(name).ok()?, Task::Measure(None)),
+            QuotaSubject::BucketPattern(prefix) => {
+                // No record has this address. It only spreads the patterns over the members.
+                let address = bucket_address(subject.to_string().into());
+                let owners = self.owners_of(&address).filter(|owners| self.host.rank(*owners).is_some())?;
+                Some(JobSpec::new(&QUOTA, prefix, PATTERN, owners, Task::MeasurePattern(None)))
+            }
+            QuotaSubject::Table(_) | QuotaSubject::DynamoDb(_) | QuotaSubject::Principal(_) => None,
+        }
     }
 
     /// Starts and ends the jobs of all buckets, except those that measure quotas. A listing that fails in part starts
@@ -204,7 +233,8 @@ impl<S: SpawningStore + ScanStore> Context<S> {
         let bucket = BucketName::new(&key.subject)?;
         let has_quota = *key.kind == QUOTA;
         let pause = if has_quota { QUOTA_PAUSE } else { LISTING_PAUSE } / self.speed;
-        let is_overdue = self.host.is_quota_overdue(&bucket);
+        let subject = &QuotaSubject::Bucket(key.subject.clone());
+        let is_overdue = self.host.is_quota_overdue(subject);
         if is_overdue.is_some() != has_quota || is_standby && is_overdue != Some(true) {
             *state = None;
             return Ok(pause);
@@ -224,10 +254,31 @@ impl<S: SpawningStore + ScanStore> Context<S> {
         }
         if has_quota {
             let UsagePass { started, quota_bytes: bytes, overhead, .. } = *pass;
-            self.host.record(&key.subject, ObjectJobEvent::Measured { started, bytes, overhead });
+            self.host.record(&key.subject, ObjectJobEvent::Measured { subject, started, bytes, overhead });
         }
         *state = None;
         Ok(pause)
+    }
+
+    /// Like [`Self::measure`], for the buckets that count toward the quota of the pattern with this prefix.
+    async fn measure_pattern(
+        &self,
+        prefix: &str,
+        state: &mut Option<Box<PatternPass>>,
+        is_standby: bool,
+    ) -> Result<Duration, StoreError<S>> {
+        let subject = &QuotaSubject::BucketPattern(prefix.to_owned());
+        if self.host.is_quota_overdue(subject).is_some_and(|is_overdue| is_overdue || !is_standby) {
+            let pass = state.get_or_insert_with(|| Box::new(PatternPass::new(self.objects.items.instant())));
+            let is_counted = |bucket: &BucketName| self.host.quota_of(bucket).as_ref() == Some(subject);
+            if !pass.advance(&self.objects, prefix, is_counted).await? {
+                return Ok(Duration::ZERO);
+            }
+            let PatternPass { started, quota_bytes: bytes, overhead, .. } = **pass;
+            self.host.record(prefix, ObjectJobEvent::Measured { subject, started, bytes, overhead });
+        }
+        *state = None;
+        Ok(QUOTA_PAUSE / self.speed)
     }
 }
 
@@ -251,6 +302,7 @@ impl<S: SpawningStore + ScanStore> JobSet for Context<S> {
         let pause = match task {
             Task::Listing => Some(self.list(schedule).await?),
             Task::Measure(pass) => Some(self.measure(key, pass, *is_standby).await?),
+            Task::MeasurePattern(pass) => Some(self.measure_pattern(&key.subject, pass, *is_standby).await?),
             // All other tasks delete.
             _ if !self.host.can_collect() => return Err(JobError::UntrustedClock),
             Task::DeletedBuckets => {

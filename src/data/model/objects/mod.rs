@@ -92,7 +92,7 @@ pub use store::ObjectStore;
 pub use tags::{TagError, validate_tag};
 pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, first_manifest_address};
 pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
-pub use usage::{MANIFEST_BYTES_MIN, added_bytes, manifest_bytes};
+pub use usage::{BUCKET_BYTES_MIN, MANIFEST_BYTES_MIN, added_bytes, manifest_bytes};
 pub use versions::conditional_delete::ConditionalDelete;
 pub use versions::delete::VersionDelete;
 pub use versions::head::REMOVALS_MAX;

@@ -1,10 +1,12 @@
-//! The bytes that count toward the storage quota of a bucket.
+//! The bytes that count toward the storage quota of a bucket, or of a pattern of buckets.
 
 use futures_util::future::try_join_all;
 use quorate_protocol::access::Overhead;
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
 
+use super::buckets::BucketListOptions;
+use super::error::ObjectError;
 use super::listing::{BucketUsage, ListOptions};
 use super::manifest::ObjectLabels;
 use super::names::BucketName;
@@ -21,6 +23,11 @@ pub const MANIFEST_BYTES_MIN: usize = Overhead::RECORD_BYTES + 128;
 const PART_RECORD_BYTES: usize = Overhead::RECORD_BYTES + 200;
 /// The number of uploads whose parts a step reads concurrently. Each can have 10,000.
 const STEP_UPLOADS_MAX: usize = 8;
+/// The bytes that a bucket counts at least toward the quota of a pattern. Otherwise a pattern could have any number of
+/// empty buckets, each with its background jobs.
+pub const BUCKET_BYTES_MIN: u64 = 128 * 1024;
+/// The number of buckets that a step lists. Each stripe of the bucket records may have to supply that many.
+pub(super) const STEP_BUCKETS_MAX: usize = 256;
 
 /// Returns the bytes that a version or an upload counts at least. Otherwise a bucket could hold any number of empty
 /// objects.
@@ -153,5 +160,61 @@ impl UsagePass {
             }
         }
         Ok(self.after.is_none() && self.uploads.is_empty())
+    }
+}
+
+/// An unfinished measurement of the buckets of a pattern, one after the other.
+///
+/// The pass starts before it lists any bucket. The writes that it misses, including those that create a bucket, have
+/// therefore ended after its start, and stay pending in the meters. A bucket that cannot be read is never left out.
+#[derive(Debug)]
+pub(super) struct PatternPass {
+    pub(super) started: Instant,
+    pub(super) quota_bytes: u64,
+    /// The sum of [`UsagePass::overhead`].
+    pub(super) overhead: u64,
+    /// The name after which the next page of buckets starts, if there is one.
+    after: Option<String>,
+    /// The listed buckets that have yet to be counted.
+    buckets: Vec<BucketName>,
+    /// The measurement of the last of `buckets`.
+    current: Option<UsagePass>,
+}
+
+impl PatternPass {
+    pub(super) const fn new(started: Instant) -> Self {
+        Self { started, quota_bytes: 0, overhead: 0, after: Some(String::new()), buckets: Vec::new(), current: None }
+    }
+
+    /// Lists a page of the buckets that have `prefix` and satisfy `is_counted`, or takes a step in one of them. Returns
+    /// whether that was the last step. A step that fails can be repeated.
+    pub(super) async fn advance<I: RegisterStore>(
+        &mut self,
+        objects: &ObjectStore<I>,
+        prefix: &str,
+        is_counted: impl Fn(&BucketName) -> bool + Send + Sync,
+    ) -> Result<bool, StoreError<I>> {
+        if let Some(bucket) = self.buckets.last() {
+            let started = self.started;
+            let pass = self.current.get_or_insert_with(|| UsagePass::new(started, true));
+            let result = pass.advance(objects, bucket).await;
+            match result {
+                Ok(false) => return Ok(false),
+                Ok(true) => {
+                    self.quota_bytes = self.quota_bytes.saturating_add(pass.quota_bytes.max(BUCKET_BYTES_MIN));
+                    self.overhead = self.overhead.saturating_add(pass.overhead);
+                }
+                Err(ObjectError::NoSuchBucket(_)) => {}
+                Err(error) => return Err(error),
+            }
+            self.current = None;
+            self.buckets.pop();
+        } else if let Some(after) = self.after.clone() {
+            let options = BucketListOptions { prefix, after: &after, limit: STEP_BUCKETS_MAX };
+            let page = objects.list_buckets(options, is_counted).await?;
+            self.after = page.get(STEP_BUCKETS_MAX - 1).map(|last| last.name.to_string());
+            self.buckets = page.into_iter().map(|bucket| bucket.name).collect();
+        }
+        Ok(self.after.is_none() && self.buckets.is_empty())
     }
 }

@@ -24,8 +24,11 @@ pub(crate) enum QuotaCommand {
     ///
     /// The table, bucket or principal need not exist yet. A storage quota below the usage deletes nothing, but refuses
     /// all writes except deletes.
+    ///
+    /// A pattern such as `bucket:data-*` limits the sum of the matching buckets. A bucket counts only toward its own
+    /// quota, or else toward the longest pattern.
     Set {
-        /// Subject, as table:NAME, bucket:NAME, dynamodb:NAME or principal:NAME.
+        /// Subject, as table:NAME, bucket:NAME, bucket:PREFIX*, dynamodb:NAME or principal:NAME.
         subject: QuotaSubject,
         /// Size such as 10GiB, or for a principal, requests per second such as 500.
         limit: String,
@@ -72,6 +75,13 @@ pub(crate) fn run(command: QuotaCommand, connector: &Connector) -> anyhow::Resul
 fn parse_limit(subject: &QuotaSubject, text: &str) -> Result<u64, UsageError> {
     if let QuotaSubject::Bucket(name) = subject {
         BucketName::new(name).map_err(|error| UsageError::for_argument("SUBJECT", &error))?;
+    }
+    // A name has at least three characters, and ends in a letter or digit.
+    if let QuotaSubject::BucketPattern(prefix) = subject
+        && ["", "a", "aaa"].iter().all(|end| BucketName::new(&format!("{prefix}{end}")).is_err())
+    {
+        let problem = format!("{subject} matches no valid bucket name; use the start of a name, followed by *");
+        return Err(UsageError::for_argument("SUBJECT", &problem));
     }
     if !subject.is_rate() {
         return text.parse().map(ByteSize::as_bytes).map_err(|error| UsageError::for_argument("LIMIT", &error));
@@ -125,4 +135,16 @@ fn list(CommonArgs { json, member }: CommonArgs, connector: &Connector) -> anyho
     };
     output::print((lines.join("\n") + "\n").as_bytes())?;
     Ok(CommandOutcome::Success)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pattern_must_be_the_start_of_a_valid_bucket_name() {
+        let is_accepted = |prefix: &str| parse_limit(&QuotaSubject::BucketPattern(prefix.to_owned()), "1KiB").is_ok();
+        assert_eq!(["", "a", "data-", "10.0.0.1", "a".repeat(63).as_str()].map(is_accepted), [true; 5]);
+        assert_eq!(["-", "a..", "a".repeat(64).as_str()].map(is_accepted), [false; 3]);
+    }
 }

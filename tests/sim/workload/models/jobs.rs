@@ -21,6 +21,7 @@ use quorate_model::objects::{
     BucketName, BucketUsage, Expiration, LifecycleRule, ObjectCondition, ObjectJobEvent, ObjectJobHost, ObjectJobs,
     ObjectLabels, ObjectName, ObjectPath, ObjectStore, first_manifest_address,
 };
+use quorate_protocol::access::QuotaSubject;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, Instant, WallTime};
 use quorate_protocol::view::View;
@@ -117,12 +118,16 @@ impl ObjectJobHost for Host {
         self.impairment != Impairment::WrongClock || self.view.me != node_id(0)
     }
 
-    fn quotas(&self) -> Vec<BucketName> {
-        vec![self.work.buckets[1].clone()]
+    fn quotas(&self) -> Vec<QuotaSubject> {
+        vec![QuotaSubject::Bucket(self.work.buckets[1].to_string())]
     }
 
-    fn is_quota_overdue(&self, bucket: &BucketName) -> Option<bool> {
-        (*bucket == self.work.buckets[1]).then(|| self.work.pending().contains("quota"))
+    fn quota_of(&self, bucket: &BucketName) -> Option<QuotaSubject> {
+        (*bucket == self.work.buckets[1]).then(|| QuotaSubject::Bucket(bucket.to_string()))
+    }
+
+    fn is_quota_overdue(&self, subject: &QuotaSubject) -> Option<bool> {
+        self.quotas().contains(subject).then(|| self.work.pending().contains("quota"))
     }
 
     fn usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {

@@ -9,6 +9,7 @@ mod listing;
 mod memory;
 mod omitted_parts;
 mod pages;
+mod pattern_usage;
 mod races;
 mod reservations;
 mod restore;
