@@ -1,8 +1,10 @@
 //! Tests of `quorate config`, environment overrides, man pages and shell completions.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 
+use crate::access_web::tls_address;
 use crate::support::{CliCommand, ClusterOptions, PROGRAM, TestCluster, path_string, shell};
 
 #[test]
@@ -51,6 +53,42 @@ fn environment_variables_override_the_configuration_file() {
     assert!(!cluster.nodes[0].wait().success());
     let log = cluster.nodes[0].log();
     assert!(log.contains("environment: unknown variable QUORATE_SHARD; did you mean QUORATE_SHARDS?"), "{log}");
+}
+
+/// curl verifies the certificate for the host in the URL, but connects to the node, as through a TCP load balancer.
+#[test]
+#[ignore = "system"]
+fn renewed_node_serves_https_under_the_extra_hosts_of_config_init() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
+    fs::remove_dir_all(cluster.path("certs")).expect("failed to remove the certificates");
+    let init = format!(
+        "config init n1={} --admin ops --client app --host kv.test --host 127.0.0.9 --s3-domain s3.test",
+        cluster.address(0)
+    );
+    for line in [init.as_str(), "cert renew n1"] {
+        cluster.without_profile().args(line.split(' ')).run().expect_code(0);
+    }
+    let variables = fs::read_to_string(cluster.path("hosts/n1/quorate.env")).expect("failed to read quorate.env");
+    for (name, value) in variables.lines().filter_map(|line| line.split_once('=')) {
+        cluster.nodes[0].set_env(name, value);
+    }
+    let s3 = cluster.s3_address(0);
+    let https = tls_address(&cluster);
+    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", s3.to_string());
+    cluster.nodes[0].set_env("QUORATE_HTTP_DATA_LISTEN", https.to_string());
+    cluster.launch_with(&[]);
+
+    let curl = |listener: SocketAddr, url: &str| {
+        let line = format!("curl -sSi --noproxy '*' --cacert certs/ca.crt --connect-to ::{listener} https://{url}");
+        shell(&line, &cluster.path("."))
+    };
+    for host in ["s3.test", "photos.s3.test", "kv.test", "127.0.0.9"] {
+        curl(s3, &format!("{host}/_health")).expect_code(0);
+    }
+    // The node takes the first label for the bucket, whose name is too short.
+    curl(s3, "a.s3.test/photos").expect_stdout(&["InvalidBucketName"]);
+    curl(https, "kv.test/readyz").expect_stdout(&[" 200", "ready"]);
+    curl(s3, "other.test/_health").expect_code(60);
 }
 
 #[test]

@@ -229,7 +229,10 @@ impl Authority {
         let mut params = base_params(label, identity.to_string(), validity)?;
         params.serial_number = Some(new_serial(&identity, now)?);
         for host in hosts {
-            params.subject_alt_names.push(host_name(host)?);
+            let name = host_name(host)?;
+            if !params.subject_alt_names.contains(&name) {
+                params.subject_alt_names.push(name);
+            }
         }
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
@@ -438,6 +441,21 @@ pub fn hosts_of(certificate: &CertificateDer<'_>) -> Result<Vec<String>, Identit
         _ => None,
     };
     Ok(names.iter().filter_map(host).collect())
+}
+
+/// Validates a host that a user has entered, and returns its usual spelling: in lower case, and with the zeros of an
+/// IPv6 address compressed.
+///
+/// # Errors
+/// Returns [`AuthorityError::Host`] unless the text is a DNS name, a wildcard name or an IP address.
+pub fn parse_host(host: &str) -> Result<String, AuthorityError> {
+    // No top-level domain is a number, so such a name is a mistyped IP address.
+    let is_numeric = host.bytes().rev().take_while(|byte| *byte != b'.').all(|byte| byte.is_ascii_digit());
+    match host_name(host)? {
+        SanType::IpAddress(address) => Ok(address.to_string()),
+        _ if is_numeric => Err(AuthorityError::Host(excerpt(host))),
+        _ => Ok(host.to_ascii_lowercase()),
+    }
 }
 
 /// Parses a DNS name, a wildcard such as `*.example.org` or an IP address as a subject alternative name.

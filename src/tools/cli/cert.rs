@@ -13,13 +13,14 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 pub(super) use files::copy;
 use files::{load_ca, write_leaf};
-pub(super) use init::{WantedCertificate, create_missing};
+pub(super) use init::{WantedCertificate, create_missing, hosts_for_node};
 use lifetime::ValidityArgs;
 use quorate_pki::authority::{
-    AUTHORITY_LIFETIME, Authority, CERTIFICATE_FILE, KEY_FILE, LEAF_LIFETIME, random_cluster, random_node,
+    AUTHORITY_LIFETIME, Authority, CERTIFICATE_FILE, KEY_FILE, LEAF_LIFETIME, parse_host, random_cluster, random_node,
 };
 use quorate_pki::{CertTime, Role};
 use quorate_protocol::types::{ClusterId, NodeId};
+pub(super) use renew::add_hosts;
 
 /// Manage the cluster's CA and TLS certificates.
 #[derive(Debug, Args)]
@@ -53,7 +54,7 @@ enum CertCommand {
         id: Option<NodeId>,
         /// DNS name or IP address at which HTTPS clients reach the node; may be repeated. Connections within the
         /// cluster do not check it. For virtual-hosted S3 requests, also pass '*.DOMAIN'.
-        #[arg(long = "host", value_name = "HOST")]
+        #[arg(long = "host", value_name = "HOST", value_parser = parse_host)]
         hosts: Vec<String>,
         #[command(flatten)]
         options: IssueArgs,

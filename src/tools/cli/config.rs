@@ -16,6 +16,7 @@ use quorate_protocol::types::plural;
 
 use super::output;
 
+mod extra_hosts;
 mod init;
 
 /// Create or check node configurations, or print the reference.

@@ -183,6 +183,16 @@ fn debug_form_shows_no_key() {
 }
 
 #[test]
+fn entered_hosts_get_one_spelling_and_mistyped_addresses_are_refused() {
+    for (host, expected) in [("KV1.Example.org", "kv1.example.org"), ("*.S3.test", "*.s3.test"), ("0:0::1", "::1")] {
+        assert_eq!(parse_host(host).unwrap(), expected);
+    }
+    for host in ["10.0.0.256", "10.0.1", "*.10.0.0.1", "[::1]", "a.org,b.org", ""] {
+        assert!(matches!(parse_host(host), Err(AuthorityError::Host(_))), "{host}");
+    }
+}
+
+#[test]
 fn hosts_are_validated_and_added_as_alternative_names() {
     use x509_parser::extensions::GeneralName;
     let now = CertTime::now();

@@ -507,3 +507,21 @@ async fn early_data_is_not_possible() {
     }
     within(server).await.unwrap();
 }
+
+#[test]
+fn node_with_the_hosts_of_another_cannot_answer_for_it() {
+    let authority = authority(CLUSTER);
+    let hosts = ["s3.example.org", "*.example.org", SERVER_NAME].map(String::from);
+    let [first, second] = [N1, N2].map(|id| {
+        let leaf = authority.issue_for_hosts("x", Role::Node(id), &hosts, HOUR, CertTime::now()).unwrap();
+        Credentials::from_leaf(&authority, &leaf, CertTime::now()).unwrap()
+    });
+    let peer = client(&authority);
+    let reach_first = |server: &Credentials| {
+        let config = client_config(&peer, ALPN_QUIC, ExpectedNode::Node(N1)).unwrap();
+        handshake(config, server_config(server, ALPN_QUIC).unwrap())
+    };
+    reach_first(&first).unwrap();
+    let Err(HandshakeFailure::ByClient(message)) = reach_first(&second) else { panic!("the client accepted it") };
+    assert!(message.contains("was expected at this address"), "{message}");
+}

@@ -5,8 +5,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
-use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
+use quorate_pki::authority::{
+    AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, parse_host, random_cluster, random_node,
+};
+use quorate_pki::{Authority, AuthorityError, CertTime, CredentialFiles, Credentials, Role};
 
 use super::files::load_ca;
 
@@ -32,11 +34,19 @@ impl InitArgs {
     pub(super) fn run(&self, dir: &Path, now: CertTime) -> anyhow::Result<String> {
         let mut wanted = vec![WantedCertificate { name: ADMIN, role: Role::admin(ADMIN)?, hosts: Vec::new() }];
         for name in &self.nodes {
-            let hosts = self.hosts.iter().map(|host| host.replace("{name}", name)).collect();
+            let hosts = hosts_for_node(&self.hosts, name)?;
             wanted.push(WantedCertificate { name, role: Role::Node(random_node()?), hosts });
         }
         create_missing(dir, wanted, now)
     }
+}
+
+/// Validates the values of `--host`, and replaces `{name}` in them by the name of a node.
+pub(crate) fn hosts_for_node<'a>(
+    templates: impl IntoIterator<Item = &'a String>,
+    node: &str,
+) -> Result<Vec<String>, AuthorityError> {
+    templates.into_iter().map(|host| parse_host(&host.replace("{name}", node))).collect()
 }
 
 /// A certificate to issue unless its file exists.

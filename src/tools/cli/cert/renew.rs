@@ -1,10 +1,11 @@
 //! Certificate renewal and revocation.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use quorate_pki::authority::{LEAF_LIFETIME, LeafFiles, hosts_of};
-use quorate_pki::{CertTime, Identity, Role, pem, revocation};
+use quorate_pki::{CertTime, Identity, Leaf, Role, pem, revocation};
 use quorate_protocol::types::{NodeId, plural};
 
 use super::files::{load_ca, write_leaf};
@@ -22,11 +23,39 @@ pub(super) fn renew(
         Some(from) => from,
         None => LeafFiles::new(dir, name)?.certificate,
     };
-    let certificates = pem::read_certificates(&from)?;
+    let leaf = reissue(dir, name, &from, &[], lifetime.duration_or(LEAF_LIFETIME), now)?;
+    let identity = leaf.identity();
+    let path = identity.to_string().replace(&format!("spiffe://{}/", identity.cluster), "");
+    let next = format!(
+        "copy both files over the old ones; a node reloads them within a few seconds, or immediately on `systemctl \
+         reload` (SIGHUP)\n      then revoke the old certificate: quorate access cert revoke {path} --keep {}",
+        LeafFiles::new(dir, name)?.certificate.display()
+    );
+    write_leaf(&leaf, dir, name, true, &next)
+}
+
+/// Replaces a certificate with a new one that has the same identity, and `hosts` in addition to its own.
+pub(crate) fn add_hosts(dir: &Path, name: &str, hosts: &[String], now: CertTime) -> anyhow::Result<()> {
+    let from = LeafFiles::new(dir, name)?.certificate;
+    reissue(dir, name, &from, hosts, LEAF_LIFETIME, now)?.replace(dir, name)?;
+    Ok(())
+}
+
+/// Issues a certificate that has the identity and the hosts of the one in the file `from`, and `added_hosts`.
+fn reissue(
+    dir: &Path,
+    name: &str,
+    from: &Path,
+    added_hosts: &[String],
+    lifetime: Duration,
+    now: CertTime,
+) -> anyhow::Result<Leaf> {
+    let certificates = pem::read_certificates(from)?;
     let [certificate, ..] = certificates.as_slice() else { bail!("{} contains no certificate", from.display()) };
     let error_context = || format!("cannot renew {}", from.display());
     let identity = Identity::from_certificate(certificate).with_context(error_context)?;
-    let hosts = hosts_of(certificate).with_context(error_context)?;
+    let mut hosts = hosts_of(certificate).with_context(error_context)?;
+    hosts.extend_from_slice(added_hosts);
     let authority = load_ca(dir)?;
     if identity.cluster != authority.cluster() {
         let theirs = identity.cluster;
@@ -38,14 +67,7 @@ pub(super) fn renew(
             dir.display()
         );
     }
-    let path = identity.to_string().replace(&format!("spiffe://{}/", identity.cluster), "");
-    let leaf = authority.issue_for_hosts(name, identity.role, &hosts, lifetime.duration_or(LEAF_LIFETIME), now)?;
-    let next = format!(
-        "copy both files over the old ones; a node reloads them within a few seconds, or immediately on `systemctl \
-         reload` (SIGHUP)\n      then revoke the old certificate: quorate access cert revoke {path} --keep {}",
-        LeafFiles::new(dir, name)?.certificate.display()
-    );
-    write_leaf(&leaf, dir, name, true, &next)
+    Ok(authority.issue_for_hosts(name, identity.role, &hosts, lifetime, now)?)
 }
 
 /// Adds a certificate to the CA's revocation list.
