@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::formats::{FormatLevel, GatedFix};
 use crate::ring::Tables;
 use crate::types::limits::{REPLICAS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
 use crate::types::{Hlc, Strictness, TableName, WallTime};
@@ -58,6 +59,8 @@ named_enum! {
         BackupInterval = "backup_interval",
         /// The time for which a node must be down before its copies are rebuilt, in milliseconds.
         HealAfter = "heal_after",
+        /// Whether buckets can be public: 0 for on, and 1 for off. A restore raises settings, so off is the higher one.
+        PublicAccess = "public_access",
     }
 }
 
@@ -103,7 +106,16 @@ impl Setting {
             Self::ReadQuorum | Self::WriteQuorum | Self::TableQuorum => Some(Consequence::StaleReads),
             Self::ValueBytesMax => Some(Consequence::OversizedValues),
             Self::PurgeAfter => Some(Consequence::RepeatedWrites),
-            Self::ImplicitTables | Self::BackupInterval | Self::HealAfter => None,
+            Self::ImplicitTables | Self::BackupInterval | Self::HealAfter | Self::PublicAccess => None,
+        }
+    }
+
+    /// Returns the lowest format level whose nodes can decode a stored value of the setting.
+    #[must_use]
+    pub const fn format_level(self) -> FormatLevel {
+        match self {
+            Self::PublicAccess => GatedFix::SharedCluster.level(),
+            _ => FormatLevel::OLDEST,
         }
     }
 
@@ -135,7 +147,7 @@ impl Setting {
                 &[(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")]
             }
             Self::TableQuorum => return if value == 0 { "sloppy" } else { "strict" }.to_owned(),
-            Self::ImplicitTables => return if value == 0 { "on" } else { "off" }.to_owned(),
+            Self::ImplicitTables | Self::PublicAccess => return if value == 0 { "on" } else { "off" }.to_owned(),
         };
         let (size, unit) = units.iter().find(|(size, _)| value.is_multiple_of(*size)).unwrap_or(&(1, ""));
         format!("{}{unit}", value / size)
@@ -150,7 +162,7 @@ impl Setting {
             Self::PurgeAfter => PURGE_AFTER_DEFAULT_MS,
             Self::BackupInterval => BACKUP_INTERVAL_DEFAULT_MS,
             Self::HealAfter => HEAL_AFTER_DEFAULT_MS,
-            Self::TableQuorum | Self::ImplicitTables => 0,
+            Self::TableQuorum | Self::ImplicitTables | Self::PublicAccess => 0,
         }
     }
 
@@ -171,7 +183,7 @@ impl Setting {
             Self::PurgeAfter => PURGE_AFTER_MS,
             Self::BackupInterval => BACKUP_INTERVAL_MS,
             Self::HealAfter => HEAL_AFTER_MS,
-            Self::TableQuorum | Self::ImplicitTables => 0..=1,
+            Self::TableQuorum | Self::ImplicitTables | Self::PublicAccess => 0..=1,
         }
     }
 }
@@ -283,6 +295,12 @@ impl ClusterSettings {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns the lowest format level whose nodes can decode these entries.
+    #[must_use]
+    pub fn format_level(&self) -> FormatLevel {
+        self.0.keys().copied().map(Setting::format_level).max().unwrap_or(FormatLevel::OLDEST)
     }
 
     /// Returns the stored values.
@@ -416,6 +434,12 @@ impl EffectiveSettings {
         (millis != KEYWORD).then(|| Duration::from_millis(millis))
     }
 
+    /// Returns whether `public_access` is on.
+    #[must_use]
+    pub const fn allows_public_access(&self) -> bool {
+        self.get(Setting::PublicAccess) == 0
+    }
+
     /// Checks that every read quorum overlaps every write quorum.
     pub fn check_overlap(&self) -> Result<(), SettingError> {
         let r = self.read_quorum();
@@ -468,7 +492,9 @@ impl EffectiveSettings {
                 self.get(setting),
                 "reads of the tables without a quorum of their own can return old or deleted values",
             ),
-            Setting::ImplicitTables | Setting::BackupInterval | Setting::HealAfter => return None,
+            Setting::ImplicitTables | Setting::BackupInterval | Setting::HealAfter | Setting::PublicAccess => {
+                return None;
+            }
         };
         let consequence = setting.consequence()?;
         let reason = || format!("{setting} {} is below {}: {effect}", setting.format(value), setting.format(least));
@@ -534,7 +560,7 @@ mod tests {
         let settings = stored(&[(ReadQuorum, 4), (WriteQuorum, 7)], 1).effective(5);
         assert_eq!(
             Setting::ALL.map(|setting| settings.get(setting)),
-            [4, 5, 1 << 20, PURGE_AFTER_DEFAULT_MS, 0, 0, 900_000, 900_000]
+            [4, 5, 1 << 20, PURGE_AFTER_DEFAULT_MS, 0, 0, 900_000, 900_000, 0]
         );
     }
 

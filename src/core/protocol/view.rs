@@ -63,6 +63,8 @@ pub struct View {
     pub value_bytes_max: usize,
     /// The cluster settings for the tables of applications.
     pub table_defaults: TableDefaults,
+    /// Whether the cluster setting `public_access` is on.
+    pub allows_public_access: bool,
     /// The format levels, which decide the fixes that this node applies.
     pub formats: ClusterFormats,
     /// The table settings at cluster creation. They are identical on all members and never change.
@@ -115,6 +117,7 @@ impl View {
             write_quorum: quorums.1.clamp(1, n),
             value_bytes_max: VALUE_BYTES_MAX_DEFAULT,
             table_defaults: TableDefaults::default(),
+            allows_public_access: true,
             formats: ClusterFormats::default(),
             reserved_names: ReservedNames::default(),
             tables: initial_tables.clone(),
@@ -155,7 +158,7 @@ impl View {
             .with_new_layout(metadata.layout().clone())
     }
 
-    /// Replaces the default quorums, the value size limit and the defaults of tables.
+    /// Replaces the default quorums, the value size limit, the defaults of tables and the switch for public access.
     #[must_use]
     pub fn with_settings(self, settings: &EffectiveSettings) -> Self {
         Self {
@@ -163,6 +166,7 @@ impl View {
             write_quorum: settings.write_quorum(),
             value_bytes_max: settings.value_bytes_max(),
             table_defaults: settings.tables(),
+            allows_public_access: settings.allows_public_access(),
             ..self
         }
     }

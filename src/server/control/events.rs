@@ -102,6 +102,7 @@ fn log_settings(settings: &EffectiveSettings) {
         purge_after = %humantime::format_duration(settings.purge_after()),
         strict_tables = settings.tables().is_strict,
         implicit_tables = !settings.tables().requires_create,
+        public_access = settings.allows_public_access(),
         "applying the cluster settings"
     );
     if settings.check_overlap().is_err() {

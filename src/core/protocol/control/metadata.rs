@@ -13,7 +13,7 @@ use std::sync::Arc;
 use super::bootstrap::current_spec;
 use super::{Control, ControlBug, ControlEvent, ControlMessage, ControlOutput, ControlRecord, ShardUpdate, others};
 use crate::access::AccessPolicy;
-use crate::formats::{ClusterFormats, FormatPhase};
+use crate::formats::{ClusterFormats, FormatLevel, FormatPhase};
 use crate::ring::{ClusterMetadata, LayoutId, Tables};
 use crate::settings::SettingsChange;
 use crate::types::{NodeId, Now};
@@ -68,6 +68,7 @@ impl Control {
     pub fn change_settings(&mut self, now: Now, change: &SettingsChange) -> Result<(), Failure> {
         let metadata = self.require_metadata()?;
         let missing = metadata.settings().missing(&change.settings);
+        check_enabled(&metadata, missing.format_level(), "the cluster settings")?;
         let checked = metadata.effective_settings().check_change(&missing.values(), &change.allowed);
         checked.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         self.merge_and_send(now, &ClusterMetadata::clone(&metadata).with_settings(missing));
@@ -77,14 +78,7 @@ impl Control {
     /// Applies an administrator's change of the access policy, and sends it to all members.
     pub fn change_access(&mut self, now: Now, change: AccessPolicy) -> Result<(), Failure> {
         let metadata = self.require_metadata()?;
-        let level = change.format_level();
-        if level > metadata.formats().enabled() {
-            let message = format!(
-                "this change of the access policy needs format level {level}; nothing was changed; upgrade all nodes, \
-                 and run `quorate cluster enable-formats`"
-            );
-            return Err(Failure::new(FailureCode::Unsupported, message));
-        }
+        check_enabled(&metadata, change.format_level(), "the access policy")?;
         if !change.quotas().is_empty() {
             let validated = metadata.access().quotas().validate(change.quotas());
             validated.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
@@ -210,6 +204,18 @@ impl Control {
     pub(super) fn require_metadata(&self) -> Result<Arc<ClusterMetadata>, Failure> {
         self.metadata().ok_or_else(Failure::uninitialized)
     }
+}
+
+/// Refuses a change of `subject` that needs a format level which the cluster has not enabled.
+fn check_enabled(metadata: &ClusterMetadata, level: FormatLevel, subject: &str) -> Result<(), Failure> {
+    if level <= metadata.formats().enabled() {
+        return Ok(());
+    }
+    let message = format!(
+        "this change of {subject} needs format level {level}; nothing was changed; upgrade all nodes, and run \
+         `quorate cluster enable-formats`"
+    );
+    Err(Failure::new(FailureCode::Unsupported, message))
 }
 
 /// Checks that a new layout changes no ring parameter but the replication factor, and that the quorums follow it.

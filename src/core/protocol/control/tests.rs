@@ -3,6 +3,7 @@
 use super::*;
 use crate::purge::{PurgeEpoch, ShardProgress};
 use crate::ring::{Layout, LayoutNode, MemberRegistry, RingParameters, Roster};
+use crate::settings::{ClusterSettings, Setting, SettingsChange};
 use crate::types::{Durability, WallTime};
 use crate::wire::{CopyRole, CreateRequest, DiskEpoch, EpochCheckReply, decode_control, encode_control};
 
@@ -239,6 +240,22 @@ fn departure_cannot_be_canceled_once_the_feed_is_closed_even_after_a_restart() {
     assert!(!node.is_removed());
     node.control.handle_metadata(node.now, &with_nodes(&node.control.metadata().unwrap(), &[1, 2, 3], &[]));
     assert!(node.is_removed());
+}
+
+#[test]
+fn setting_is_refused_until_its_format_level_is_enabled() {
+    for (level, setting, is_stored) in [
+        (FormatLevel::OLDEST, Setting::ImplicitTables, true),
+        (FormatLevel::OLDEST, Setting::PublicAccess, false),
+        (FormatLevel::LATEST, Setting::PublicAccess, true),
+    ] {
+        let mut node = Node::open(ControlRecords::new()).unwrap();
+        node.control.join(node.now, new_cluster(level)).unwrap();
+        let settings = ClusterSettings::default().change(&[(setting, 1)].into(), node.now.wall_time).unwrap();
+        let result = node.control.change_settings(node.now, &SettingsChange { settings, allowed: Vec::new() });
+        assert_eq!(result.is_ok(), is_stored, "{setting}: {result:?}");
+        assert_eq!(node.control.metadata().unwrap().settings().values().contains_key(&setting), is_stored);
+    }
 }
 
 #[test]

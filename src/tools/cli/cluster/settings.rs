@@ -47,7 +47,8 @@ pub(crate) struct SettingsArgs {
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
     /// Setting and its value, or default: `read_quorum=3`, `write_quorum=majority`, `value_bytes_max=4MiB`,
-    /// `purge_after=6h`, `table_quorum=strict`, `implicit_tables=off`, `backup_interval=5m` or `heal_after=never`.
+    /// `purge_after=6h`, `table_quorum=strict`, `implicit_tables=off`, `backup_interval=5m`, `heal_after=never` or
+    /// `public_access=off`.
     #[arg(required = true, value_name = "NAME=VALUE")]
     settings: Vec<Assignment>,
     #[command(flatten)]
@@ -113,7 +114,7 @@ pub(crate) fn parse_value(setting: Setting, text: &str) -> anyhow::Result<u64> {
         Setting::PurgeAfter | Setting::BackupInterval | Setting::HealAfter => {
             quorate_config::parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX)
         }
-        Setting::TableQuorum | Setting::ImplicitTables => (0..=1)
+        Setting::TableQuorum | Setting::ImplicitTables | Setting::PublicAccess => (0..=1)
             .find(|value| setting.format(*value) == text)
             .with_context(|| format!("expected {} or {}", setting.format(0), setting.format(1)))?,
     };
@@ -308,6 +309,7 @@ mod tests {
             ("value_bytes_max=9MiB", "between 1B and 8MiB"),
             ("purge_after=31d", "between 1s and 30d"),
             ("implicit_tables=1", "expected on or off"),
+            ("public_access=false", "expected on or off"),
             ("shards=2", "use one of read_quorum, "),
         ] {
             let error = text.parse::<Assignment>().unwrap_err().to_string();
