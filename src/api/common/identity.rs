@@ -25,6 +25,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone)]
 pub struct HttpPeer {
     pub(crate) identity: ClientIdentity,
+    pub(crate) address: Option<IpAddr>,
     pub(crate) activity: Arc<ConnectionActivity>,
     pub(crate) draining: Arc<AtomicBool>,
 }
@@ -34,6 +35,12 @@ impl HttpPeer {
     #[must_use]
     pub const fn identity(&self) -> &ClientIdentity {
         &self.identity
+    }
+
+    /// Returns the whole source address of the connection, or `None` on a Unix socket.
+    #[must_use]
+    pub const fn address(&self) -> Option<IpAddr> {
+        self.address
     }
 
     /// Records that the current request has the credentials of `principal`. That protects its connection from
@@ -70,7 +77,8 @@ impl HttpPeer {
     /// Creates the peer of a TCP connection that does not exist, so that a test can call a router directly.
     #[must_use]
     pub fn from_ip(address: IpAddr) -> Self {
-        Self { identity: ClientIdentity::from_ip(address), activity: Arc::default(), draining: Arc::default() }
+        let identity = ClientIdentity::from_ip(address);
+        Self { identity, address: Some(address), activity: Arc::default(), draining: Arc::default() }
     }
 
     /// Returns whether [`Self::set_authenticated`] was called for the current request.

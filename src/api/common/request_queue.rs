@@ -189,7 +189,7 @@ mod tests {
     impl Fixture {
         fn new(limits: WaitLimits) -> Self {
             let queue = RequestQueue { limits, ..RequestQueue::new(Arc::new(FakeBackend::new())) };
-            let peer = HttpPeer { identity: BUSY, activity: Arc::default(), draining: Arc::default() };
+            let peer = HttpPeer { identity: BUSY, address: None, activity: Arc::default(), draining: Arc::default() };
             Self { queue, peer, started: watch::Sender::new(0), may_finish: watch::Sender::new(false) }
         }
 

@@ -9,14 +9,13 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use parking_lot::Mutex;
-use quorate_config::server::ListenerTls;
 use quorate_frontend::{NodeItemStore, StorageMeter};
 use quorate_model::item_store::Attempt;
 use quorate_model::objects::{BucketName, Invocation, ObjectName, ObjectPath, ObjectStore};
 use quorate_protocol::types::WallTime;
 
 use crate::address::{AddressingStyle, S3Address};
-use crate::auth::{S3Caller, Trailers};
+use crate::auth::{S3Caller, Trailers, tls};
 use crate::checksum::{BodyHasher, ExpectedChecksums};
 use crate::error::{S3Result, body_error, invalid_argument, s3_error};
 use crate::keep_alive::EarlyHeaders;
@@ -115,12 +114,7 @@ impl S3Request {
 
     /// Returns the URL of the request's object, in the addressing style of the request.
     pub(super) fn object_url(&self) -> String {
-        let has_tls = self
-            .shared
-            .config
-            .as_ref()
-            .is_some_and(|config| matches!(config.tls, ListenerTls::Node | ListenerTls::Files { .. }));
-        let scheme = if has_tls || self.header("x-forwarded-proto") == Some("https") { "https" } else { "http" };
+        let scheme = if self.shared.has_tls() || tls::is_forwarded_https(&self.headers) { "https" } else { "http" };
         let host = self.header(HOST).unwrap_or_default();
         let key = url_encode(self.key().as_str());
         match self.address.style {

@@ -19,7 +19,7 @@ use quorate_model::objects::BucketName;
 use quorate_protocol::wire::{ClientInterface, Failure};
 
 use crate::address::{AddressingStyle, HostNameGuard, S3Address};
-use crate::auth::{self, S3Caller};
+use crate::auth::{self, S3Caller, tls};
 use crate::buckets::REGION;
 use crate::buckets::cors::{self, CorsRequest};
 use crate::error::{S3Error, S3Result, s3_error};
@@ -240,6 +240,9 @@ impl S3Service {
             record_bucket(bucket, ResourceAccess::Authorized);
         }
         caller.admit()?;
+        if !tls::is_secure(&self.shared, peer, &signed.headers) {
+            tls::check_plain_request(&caller, operation, &address).await?;
+        }
         caller.filter_options(operation, &mut query, &mut signed.headers)?;
 
         let body = Mutex::new(Some(transfer::request_body(&self.shared, &caller, signed.body)));

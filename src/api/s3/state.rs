@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
-use quorate_config::server::S3Config;
+use quorate_config::server::{ListenerTls, S3Config};
 use quorate_frontend::sigv4::Verifier;
 use quorate_frontend::{
     Backend, BufferKind, ClientIdentity, MemoryCharge, NodeItemStore, RateLimitedLog, RetryPolicy, ShardClient,
     StoreAccounting,
 };
 use quorate_model::objects::BucketName;
+use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::types::{Address, TableOwner};
 use tokio::sync::watch;
 
@@ -67,6 +68,21 @@ impl S3Shared {
             usage,
             ..*self.lock_stats()
         }
+    }
+
+    /// Returns whether the listener itself has TLS.
+    pub(crate) fn has_tls(&self) -> bool {
+        self.config.as_ref().is_some_and(|config| config.tls != ListenerTls::Off)
+    }
+
+    /// Returns whether the node has a cluster whose setting `public_access` is on.
+    pub(crate) fn allows_public_access(&self) -> bool {
+        self.backend.view().is_some_and(|view| view.allows_public_access)
+    }
+
+    /// Returns the format levels of the cluster, or the oldest if the node has none.
+    pub(crate) fn formats(&self) -> ClusterFormats {
+        self.backend.view().map_or_default(|view| view.formats)
     }
 
     pub(crate) fn lock_stats(&self) -> MutexGuard<'_, ObjectStats> {

@@ -148,6 +148,9 @@ pub enum DevError {
     /// A bucket of an earlier run must not become public. It is unchanged.
     #[error("cannot make the bucket {0} public; start without :public, and delete its public access block")]
     PublicAccessBlocked(BucketName),
+    /// The cluster of an earlier run forbids public buckets. No bucket was changed.
+    #[error("cannot make the bucket {0} public; start without :public, and run `quorate cluster set public_access=on`")]
+    PublicAccessOff(BucketName),
     /// A client profile cannot be written, or a node's configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -469,6 +472,11 @@ impl DevRunner<'_> {
     }
 
     fn create_buckets(&self) -> Result<(), DevError> {
+        if let Some(bucket) = self.options.buckets.iter().find(|bucket| bucket.is_public)
+            && !self.merged_metadata()?.effective_settings().allows_public_access()
+        {
+            return Err(DevError::PublicAccessOff(bucket.name.clone()));
+        }
         let member = self.nodes.values().find(|node| node.is_member());
         let node = member.ok_or_else(|| DevError::Create(Failure::uninitialized()))?;
         let runtime = super::run::runtime().map_err(|source| DevError::node("dev".to_owned(), source.into()))?;

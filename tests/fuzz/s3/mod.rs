@@ -53,7 +53,8 @@ pub(crate) fn run_script(script: &[u8]) -> Vec<Option<StatusCode>> {
         let listen = (Ipv4Addr::LOCALHOST, 0).into();
         let domain = Some("s3.example".to_owned());
         let transfer_memory = ByteSize::new(256 << 20);
-        let config = S3Config { listen, tls: ListenerTls::Off, domain, transfer_memory, encrypted: true };
+        let tls = ListenerTls::Off;
+        let config = S3Config { listen, tls, domain, trusted_proxies: Vec::new(), transfer_memory, encrypted: true };
         let shared = S3Shared::new(Arc::new(FakeBackend::new()), Some(config));
         let mut client =
             ScriptClient { router: shared.router(Box::new(|| true)), upload: Vec::new(), etag: Vec::new() };

@@ -33,6 +33,7 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -151,7 +152,7 @@ impl Acceptor {
             Self::Tcp(listener, tls) => {
                 let (stream, remote) = listener.accept().await?;
                 configure_socket(&stream);
-                Ok(AcceptedStream::Tcp(stream, ClientIdentity::from_ip(remote.ip()), tls.clone()))
+                Ok(AcceptedStream::Tcp(stream, remote.ip(), tls.clone()))
             }
             Self::Unix { listener, .. } => listener.accept().await.map(|(stream, _)| AcceptedStream::Unix(stream)),
         }
@@ -160,7 +161,7 @@ impl Acceptor {
 
 /// A newly accepted connection, before any TLS handshake.
 enum AcceptedStream {
-    Tcp(tokio::net::TcpStream, ClientIdentity, Option<TlsSource>),
+    Tcp(tokio::net::TcpStream, IpAddr, Option<TlsSource>),
     Unix(tokio::net::UnixStream),
 }
 
@@ -285,9 +286,11 @@ impl ListenerContext {
         socket: OwnedSemaphorePermit,
     ) {
         let draining = self.draining.clone();
-        let peer = |identity| HttpPeer { identity, activity, draining };
+        let address = if let AcceptedStream::Tcp(_, source, _) = &stream { Some(*source) } else { None };
+        let peer = |identity| HttpPeer { identity, address, activity, draining };
         match stream {
-            AcceptedStream::Tcp(stream, client, None) => {
+            AcceptedStream::Tcp(stream, source, None) => {
+                let client = ClientIdentity::from_ip(source);
                 self.dispatch(stream, peer(client), ConnectionLifetime::Unbounded, socket).await;
             }
             AcceptedStream::Unix(stream) => match stream.peer_cred() {
@@ -297,13 +300,14 @@ impl ListenerContext {
                 }
                 Err(error) => tracing::debug!(%error, "cannot identify the Unix socket client"),
             },
-            AcceptedStream::Tcp(stream, client, Some(mut reloads)) => {
+            AcceptedStream::Tcp(stream, source, Some(mut reloads)) => {
                 // Use the latest configuration, so that a renewed certificate applies from the next connection on.
                 let acceptor = TlsAcceptor::from(reloads.borrow_and_update().clone());
                 let handshake =
                     timeout(self.timeouts.first_request, tls_handshake(stream, &acceptor, &*self.router)).await;
                 match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                     Ok(stream) if stream.get_ref().1.peer_certificates().is_none() => {
+                        let client = ClientIdentity::from_ip(source);
                         self.dispatch(stream, peer(client), ConnectionLifetime::Unbounded, socket).await;
                     }
                     Ok(stream) => match chain_identity(stream.get_ref().1.peer_certificates()) {

@@ -41,7 +41,7 @@ async fn list_elements(request: &DataRequest, buckets: &[ListedBucket]) -> Resul
             let name = bucket.name.as_str();
             let [objects, size] = usage_cells(bucket_usage(snapshot.details.values(), name)).map(Cell::from);
             let access = match configured {
-                Ok(configured) if !configured.contains(&bucket.name) => access_cell(&BucketConfig::default()),
+                Ok(configured) if !configured.contains(&bucket.name) => access_cell(request, &BucketConfig::default()),
                 _ => read_access(request, &bucket.name).await,
             };
             let link = Cell::data(name).with_link(Link::to("bucket").with("bucket", name));
@@ -70,14 +70,16 @@ async fn list_elements(request: &DataRequest, buckets: &[ListedBucket]) -> Resul
 /// Reads what anonymous requests may do in a bucket.
 async fn read_access(request: &DataRequest, bucket: &BucketName) -> Cell {
     match ObjectStore::new(request.store()).bucket_config(bucket).await {
-        Ok((_, config)) => access_cell(&config),
+        Ok((_, config)) => access_cell(request, &config),
         Err(_) => Cell::new("unknown").with_class("bad"),
     }
 }
 
-fn access_cell(config: &BucketConfig) -> Cell {
+fn access_cell(request: &DataRequest, config: &BucketConfig) -> Cell {
+    let is_suspended = request.state.backend.view().is_some_and(|view| !view.allows_public_access);
     let text = match (config.has_public_objects(), config.has_public_listing()) {
         (false, false) => return Cell::new("private"),
+        _ if is_suspended => return Cell::new("suspended"),
         (true, false) => "public objects",
         (false, true) => "public listing",
         (true, true) => "public",

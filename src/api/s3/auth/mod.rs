@@ -1,8 +1,8 @@
 //! Authentication and authorization of S3 requests.
 //!
 //! A denial does not reveal whether a bucket, object or upload exists, unless anyone may list the bucket. The bucket's
-//! configuration is consulted only for a read whose sender has no grant. Public access replaces the grants, but not the
-//! session policy.
+//! configuration is consulted only for a read whose sender has no grant, and for a request without TLS. Public access
+//! replaces the grants, but not the session policy.
 
 mod aws_chunked;
 mod form;
@@ -14,6 +14,7 @@ mod required_access;
 mod signature;
 #[cfg(test)]
 mod tests;
+pub(super) mod tls;
 
 use std::sync::Arc;
 

@@ -6,6 +6,7 @@ use quorate_model::objects::{BucketAcl, BucketConfig, ObjectOwnership, PublicAcc
 use super::{configure, not_configured, read_config, try_configure};
 use crate::error::{S3Error, S3Result, invalid_argument, s3_error};
 use crate::request::S3Request;
+use crate::state::S3Shared;
 use crate::xml::malformed;
 use crate::xml_writer::XmlWriter;
 
@@ -103,8 +104,20 @@ pub(super) fn check_ownership(acl: BucketAcl, ownership: Option<ObjectOwnership>
     Ok(())
 }
 
-/// Fails if the configuration refuses requests with a public ACL.
-pub(super) fn check_public_acl(config: &BucketConfig) -> S3Result<()> {
+/// Fails if the cluster setting `public_access` is off, and thus prevents `request`.
+pub(super) fn check_cluster_setting(shared: &S3Shared, request: &str) -> S3Result<()> {
+    if shared.allows_public_access() {
+        return Ok(());
+    }
+    Err(s3_error!(
+        AccessDenied,
+        "the cluster setting public_access=off prevents {request}; nothing was changed; use grants or presigned URLs"
+    ))
+}
+
+/// Fails if the cluster or the configuration refuses requests with a public ACL.
+pub(super) fn check_public_acl(shared: &S3Shared, config: &BucketConfig) -> S3Result<()> {
+    check_cluster_setting(shared, "public-read")?;
     if config.ownership == Some(ObjectOwnership::BucketOwnerEnforced) {
         let message = "The bucket does not allow ACLs, because it has BucketOwnerEnforced; omit public-read";
         return Err(s3_error!(AccessControlListNotSupported, "{message}"));

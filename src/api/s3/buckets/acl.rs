@@ -15,6 +15,7 @@ use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error};
 use crate::objects::open;
 use crate::request::{S3Request, header_text};
 use crate::response;
+use crate::state::S3Shared;
 use crate::xml::XmlFields;
 use crate::xml_writer::XmlWriter;
 
@@ -25,18 +26,19 @@ pub(crate) const GRANT_FULL_CONTROL: &str = "x-amz-grant-full-control";
 pub(crate) const GRANT_READ: &str = "x-amz-grant-read";
 
 pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
-    Ok(describe(read_config(request).await?.effective_acl()))
+    let acl = read_config(request).await?.effective_acl();
+    Ok(describe(if request.shared.allows_public_access() { acl } else { BucketAcl::Private }))
 }
 
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let acl = requested_acl(request).await?;
-    try_configure(request, acl, |config| apply(config, acl)).await
+    try_configure(request, acl, |config| apply(&request.shared, config, acl)).await
 }
 
-/// Sets the ACL of a bucket, unless its configuration forbids that.
-pub(super) fn apply(config: &mut BucketConfig, acl: BucketAcl) -> S3Result<()> {
+/// Sets the ACL of a bucket, unless the cluster or the bucket's configuration forbids that.
+pub(super) fn apply(shared: &S3Shared, config: &mut BucketConfig, acl: BucketAcl) -> S3Result<()> {
     config.acl = acl;
-    if acl == BucketAcl::PublicRead { check_public_acl(config) } else { Ok(()) }
+    if acl == BucketAcl::PublicRead { check_public_acl(shared, config) } else { Ok(()) }
 }
 
 /// Handles `GetObjectAcl`. It reports `public-read` exactly if `PutObjectAcl` would accept that.
@@ -68,7 +70,7 @@ async fn confirm(request: &S3Request, acl: BucketAcl) -> S3Result<()> {
         // All configurations are in one partition, which must not get a read per upload. A refusal needs that read,
         // because the client may have just set the policy through another node.
         match cached_config(&request.shared, request.bucket()).await?.as_deref() {
-            Some((_, config)) if check_public_key(request, config).is_ok() => Ok(()),
+            Some(loaded) if check_public_key(request, &loaded.config).is_ok() => Ok(()),
             _ => check_public_key(request, &read_config(request).await?),
         }
     })
@@ -77,7 +79,7 @@ async fn confirm(request: &S3Request, acl: BucketAcl) -> S3Result<()> {
 
 /// Fails unless `config` makes the request's key public, and lets a request state that in an ACL.
 fn check_public_key(request: &S3Request, config: &BucketConfig) -> S3Result<()> {
-    check_public_acl(config)?;
+    check_public_acl(&request.shared, config)?;
     if config.public_access_block.is_some_and(|block| block.restrict_public_buckets) {
         return Err(blocked("RestrictPublicBuckets", "public objects"));
     }

@@ -1,4 +1,4 @@
-//! A node's cache of bucket configurations, for public reads and CORS.
+//! A node's cache of bucket configurations, for public reads, CORS and TLS statements.
 //!
 //! Anonymous requests can name any bucket, so the cache first consults the list of the buckets that have a
 //! configuration. A name that is not in that list costs neither a read nor an entry. The list and each entry are loaded
@@ -25,8 +25,17 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of entries. Even with the largest configurations, they hold only 32 MiB of encoded data.
 const ENTRIES_MAX: usize = 256;
 
-/// The generation and configuration of a bucket, or `None` if the bucket is missing or has no configuration.
-type CachedConfig = Option<Arc<(BucketGeneration, BucketConfig)>>;
+/// The loaded configuration of a bucket.
+#[derive(Debug)]
+pub(crate) struct LoadedConfig {
+    pub(crate) generation: BucketGeneration,
+    pub(crate) config: BucketConfig,
+    /// The result of [`BucketConfig::requires_tls`], which is too slow for each request.
+    pub(crate) requires_tls: bool,
+}
+
+/// The configuration of a bucket, or `None` if the bucket is missing or has no configuration.
+type CachedConfig = Option<Arc<LoadedConfig>>;
 /// A running or finished load, which any number of requests can await.
 type Load<V> = Shared<BoxFuture<'static, Result<V, LoadFailed>>>;
 
@@ -78,7 +87,10 @@ async fn load_config(store: NodeItemStore, bucket: BucketName) -> Result<CachedC
     with_timeout(async {
         match ObjectStore::new(store).bucket_config(&bucket).await {
             Err(ObjectError::NoSuchBucket(_)) => Ok(None),
-            found => Ok(Some(Arc::new(found?))),
+            found => {
+                let (generation, config) = found?;
+                Ok(Some(Arc::new(LoadedConfig { generation, requires_tls: config.requires_tls(), config })))
+            }
         }
     })
     .await

@@ -96,7 +96,7 @@ pub(crate) async fn preflight(shared: &Arc<S3Shared>, bucket: &BucketName, heade
         return Err(bad_request(&format!("a preflight request can name at most {REQUESTED_HEADERS_MAX} headers")));
     }
     let cached = cached_config(shared, bucket).await?;
-    let Some(rule) = cached.as_deref().and_then(|(_, config)| find_rule(&config.cors, origin, method, &names)) else {
+    let Some(rule) = cached.as_deref().and_then(|loaded| find_rule(&loaded.config.cors, origin, method, &names)) else {
         return Err(s3_error!(
             AccessForbidden,
             "no CORS rule of the bucket allows this origin, method and headers; add one with PutBucketCors"
@@ -126,8 +126,8 @@ impl CorsRequest {
     /// withholds the response. An error would misreport a write that has been applied.
     pub(crate) async fn add_headers(self, shared: &Arc<S3Shared>, headers: &mut HeaderMap) {
         let cached = cached_config(shared, &self.bucket).await.ok().flatten();
-        if let Some((_, config)) = cached.as_deref()
-            && let Some(rule) = find_rule(&config.cors, &self.origin, self.method.as_str(), &[])
+        if let Some(loaded) = cached.as_deref()
+            && let Some(rule) = find_rule(&loaded.config.cors, &self.origin, self.method.as_str(), &[])
         {
             allow(rule, &self.origin, headers);
         }

@@ -22,7 +22,7 @@ use quorate_model::objects::{BucketAcl, BucketConfig, BucketListOptions, ObjectE
 use quorate_protocol::wire::Failure;
 
 pub(crate) use self::cache::BucketConfigCache;
-pub(super) use self::cache::cached_config;
+pub(super) use self::cache::{LoadedConfig, cached_config};
 use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::request::S3Request;
 use crate::response::{self, set_header};
@@ -39,6 +39,12 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
     let acl = acl::canned_acl(&request.headers)?.unwrap_or_default();
     let ownership = request.header(access_block::OWNERSHIP).map(access_block::parse_ownership).transpose()?;
     access_block::check_ownership(acl, ownership)?;
+    if acl == BucketAcl::PublicRead
+        && let Err(refusal) = access_block::check_cluster_setting(&request.shared, "public-read")
+    {
+        request.caller.start_action("bucket.create", request.bucket().as_str()).finish(AuditOutcome::Denied, None);
+        return Err(refusal);
+    }
     let (region, tags) = match request.optional_xml("CreateBucketConfiguration").await? {
         Some(document) => document.fields(|configuration| {
             configuration.refuse_unless_empty(&["Bucket", "Location"])?;
@@ -68,7 +74,7 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
         } else if (ownership.is_some() && ownership != config.ownership) || (!tags.is_empty() && tags != config.tags) {
             return Err(to_s3_error(ObjectError::BucketExists(request.bucket().clone())));
         }
-        if acl == BucketAcl::PublicRead { acl::apply(config, acl) } else { Ok(()) }
+        if acl == BucketAcl::PublicRead { acl::apply(&request.shared, config, acl) } else { Ok(()) }
     };
     if acl == BucketAcl::PublicRead || ownership.is_some() || !tags.is_empty() {
         let ownership = request.header(access_block::OWNERSHIP).unwrap_or("none");

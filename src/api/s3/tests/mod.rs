@@ -3,6 +3,7 @@
 mod empty_values;
 mod meaning;
 mod slow_requests;
+mod tls_statements;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -28,12 +29,16 @@ use quorate_protocol::wire::FailureCode;
 use crate::S3Shared;
 use crate::response::to_system_time;
 
+/// Returns a node whose listener counts as one with TLS, so that requests read no bucket configuration for that.
 pub(crate) fn open() -> (FakeBackend, Arc<S3Shared>) {
+    let node = FakeBackend::new().with_budget(BufferKind::S3Transfers, 32 << 20);
+    (node.clone(), S3Shared::new(Arc::new(node), Some(listener(ListenerTls::Node))))
+}
+
+pub(crate) fn listener(tls: ListenerTls) -> S3Config {
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
     let transfer_memory = ByteSize::new(32 << 20);
-    let config = S3Config { listen, tls: ListenerTls::Off, domain: None, transfer_memory, encrypted: false };
-    let node = FakeBackend::new().with_budget(BufferKind::S3Transfers, 32 << 20);
-    (node.clone(), S3Shared::new(Arc::new(node), Some(config)))
+    S3Config { listen, tls, domain: None, trusted_proxies: Vec::new(), transfer_memory, encrypted: false }
 }
 
 /// Sends a signed request. `target` is a path and a query, whose values must be percent-encoded.

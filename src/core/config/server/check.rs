@@ -1,11 +1,12 @@
 //! Converts the raw configuration fields to a [`ServerConfig`]: applies defaults, and checks ranges and combinations.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use quorate_pki::CredentialFiles;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
 use quorate_protocol::types::{Durability, HostPort, HostPortError};
@@ -57,6 +58,8 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const REGION_BYTES_MAX: usize = 32;
 /// Maximum number of `dynamodb.cors_origins`. Every status report contains them.
 const ORIGINS_MAX: usize = 32;
+/// Maximum number of `s3.trusted_proxies`. Each forwarded request is compared with all of them.
+const PROXIES_MAX: usize = 256;
 /// Maximum length of a DNS host name, in bytes.
 const HOST_BYTES_MAX: usize = 253;
 
@@ -369,12 +372,47 @@ fn s3(document: &ConfigDocument, s3: &raw::S3, storage: &StorageConfig) -> Resul
     let StorageConfig { memory, encrypted, .. } = *storage;
     let raw::S3 { listen, tls, certificate, key, .. } = s3;
     let other = s3.domain.as_ref().map(Spanned::span).or(s3.transfer_memory.as_ref().map(Spanned::span));
+    let proxies = s3.trusted_proxies.as_deref().unwrap_or_default();
+    let other = other.or(proxies.first().map(Spanned::span));
     let fields = ListenerFields { section: "s3", listen, tls, certificate, key, other };
     let Some((listen, tls)) = fields.check(document)? else { return Ok(None) };
     let domain = s3.domain.as_ref().map(|domain| s3_domain(document, domain)).transpose()?;
     let default = memory::share(memory, 4).clamp(TRANSFER_MEMORY_MIN, TRANSFER_MEMORY_DEFAULT_MAX);
     let transfer_memory = size_in_range(document, &s3.transfer_memory, default, TRANSFER_MEMORY_MIN, memory)?;
-    Ok(Some(S3Config { listen, tls, domain, transfer_memory, encrypted }))
+    let trusted_proxies = trusted_proxies(document, proxies, &tls)?;
+    Ok(Some(S3Config { listen, tls, domain, trusted_proxies, transfer_memory, encrypted }))
+}
+
+fn trusted_proxies(
+    document: &ConfigDocument,
+    proxies: &[Spanned<String>],
+    tls: &ListenerTls,
+) -> Result<Vec<IpNet>, ConfigError> {
+    if let Some(unused) = proxies.first()
+        && *tls != ListenerTls::Off
+    {
+        let reason = "this field has no effect on a listener with TLS; remove it or set tls = \"off\"";
+        return Err(document.reject(unused.span(), reason));
+    }
+    if let Some(excess) = proxies.get(PROXIES_MAX) {
+        let reason = format!("too many proxies; list at most {PROXIES_MAX} addresses or networks");
+        return Err(document.reject(excess.span(), reason));
+    }
+    let parse = |proxy: &Spanned<String>| {
+        let text = proxy.get_ref();
+        let single = text.parse::<IpAddr>().map(|address| IpNet::from(address.to_canonical()));
+        let reason = match single.or_else(|_| text.parse::<IpNet>()) {
+            Ok(network) if network == network.trunc() => return Ok(network),
+            Ok(network) => format!(
+                "the address has bits beyond its prefix; write \"{}\" for one proxy, or \"{}\" for the network",
+                network.addr(),
+                network.trunc()
+            ),
+            Err(_) => "expected an IP address or a network, such as \"10.0.0.7\" or \"10.0.0.0/24\"".to_owned(),
+        };
+        Err(document.reject(proxy.span(), reason))
+    };
+    proxies.iter().map(parse).collect()
 }
 
 fn s3_domain(document: &ConfigDocument, domain: &Spanned<String>) -> Result<String, ConfigError> {

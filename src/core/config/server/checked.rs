@@ -5,10 +5,11 @@
 
 #![expect(missing_docs, reason = "`raw` documents each setting")]
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use quorate_pki::CredentialFiles;
 use quorate_protocol::named_enum;
 use quorate_protocol::types::{Durability, HostPort};
@@ -96,9 +97,21 @@ pub struct S3Config {
     pub tls: ListenerTls,
     /// The name, in lower case.
     pub domain: Option<String>,
+    /// The networks. A single address is a network with the longest prefix.
+    pub trusted_proxies: Vec<IpNet>,
     pub transfer_memory: ByteSize,
     /// The value of `storage.encrypted`.
     pub encrypted: bool,
+}
+
+impl S3Config {
+    /// Returns whether `address` is in `trusted_proxies`.
+    #[must_use]
+    pub fn is_trusted_proxy(&self, address: IpAddr) -> bool {
+        // A listener on `::` sees its IPv4 clients at mapped addresses.
+        let address = address.to_canonical();
+        self.trusted_proxies.iter().any(|network| network.contains(&address))
+    }
 }
 
 /// The `[dynamodb]` section, which configures the DynamoDB API.

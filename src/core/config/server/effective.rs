@@ -44,6 +44,7 @@ impl ServerConfig {
             ("s3.tls", s3_tls),
             ("s3.certificate", s3_certificate),
             ("s3.key", s3_key),
+            ("s3.trusted_proxies", self.s3.as_ref().map(|s3| list(&s3.trusted_proxies))),
             ("s3.transfer_memory", self.s3.as_ref().map(|s3| text(&s3.transfer_memory))),
             ("dynamodb.listen", dynamodb.map(|dynamodb| text(&dynamodb.listen))),
             ("dynamodb.tls", dynamodb_tls),

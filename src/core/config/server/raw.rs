@@ -203,6 +203,10 @@ section! {
         /// Required with tls = "files": the certificate's private key, protected like key under [tls].
         key: Text = Example "\"/etc/quorate/s3.key\"",
 
+        /// With tls = "off": the addresses or networks of the proxies that terminate TLS, such as "10.0.0.0/24". Their
+        /// requests with the header X-Forwarded-Proto: https satisfy a bucket policy that demands TLS.
+        trusted_proxies: List = Default "[]",
+
         /// Memory for the buffers of uploads and downloads, from 32 MiB to memory under [storage]. Defaults to 1/4 of
         /// that memory, but at most 768 MiB. One principal can use half of it. Transfers get less if the pool for
         /// bodies is smaller; `quorate config check --show` prints its size.

@@ -207,6 +207,7 @@ fn full_file_sets_every_field() {
             listen: "10.0.0.2:7490".parse().unwrap(),
             tls: ListenerTls::Files { certificate: "/etc/quorate/s3.crt".into(), key: "/etc/quorate/s3.key".into() },
             domain: Some("s3.example.org".to_owned()),
+            trusted_proxies: Vec::new(),
             transfer_memory: ByteSize::new(1 << 30),
             encrypted: true,
         }),
@@ -500,12 +501,35 @@ fn dynamodb_rejects_invalid_fields_and_ports_of_other_listeners() {
 }
 
 #[test]
+fn trusted_proxies_are_addresses_or_networks_of_a_plain_listener() {
+    let section = |tls: &str, proxies: &str| {
+        with_section(&format!("[s3]\nlisten = \"10.0.0.1:7490\"\ntls = \"{tls}\"\ntrusted_proxies = [{proxies}]"))
+    };
+    let s3 = parse(&section("off", r#""10.0.0.7", "10.1.0.0/16", "2001:db8::7""#)).unwrap().s3.unwrap();
+    let is_trusted = |address: &str| s3.is_trusted_proxy(address.parse().unwrap());
+    assert!(["10.0.0.7", "::ffff:10.0.0.7", "10.1.2.3", "2001:db8::7"].into_iter().all(is_trusted));
+    assert!(!["10.0.0.8", "10.2.0.0", "2001:db8::8", "127.0.0.1"].into_iter().any(is_trusted));
+    for (text, expected) in [
+        (section("off", r#""proxy.example.org""#), "expected an IP address or a network"),
+        (section("off", r#""10.0.0.0/33""#), "expected an IP address or a network"),
+        (section("off", r#""10.0.0.7/8""#), "\"10.0.0.0/8\" for the network"),
+        (section("off", &"\"10.0.0.7\",".repeat(257)), "at most 256"),
+        (section("node", r#""10.0.0.7""#), "no effect on a listener with TLS"),
+        (with_section("[s3]\ntrusted_proxies = [\"10.0.0.7\"]"), "no effect without s3.listen"),
+    ] {
+        let error = parse(&text).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn s3_rejects_invalid_and_unused_fields() {
     let section = |text: &str| with_section(&format!("[storage]\nmemory = \"1 GiB\"\n[s3]\n{text}"));
     let own = S3Config {
         listen: "10.0.0.1:7490".parse().unwrap(),
         tls: ListenerTls::Node,
         domain: None,
+        trusted_proxies: Vec::new(),
         transfer_memory: ByteSize::new(256 << 20),
         encrypted: false,
     };

@@ -1,4 +1,6 @@
 //! Access without a grant, which the policy or the ACL of a bucket gives to anyone.
+//!
+//! The cluster setting `public_access=off` suspends it here, whichever program has stored the configuration.
 
 use std::sync::Arc;
 
@@ -7,8 +9,8 @@ use quorate_model::objects::{BucketGeneration, BucketName, PublicRead};
 
 use super::unsigned;
 use crate::address::S3Address;
-use crate::buckets::cached_config;
-use crate::error::{S3ErrorCode, S3Result, to_s3_error};
+use crate::buckets::{LoadedConfig, cached_config};
+use crate::error::{S3ErrorCode, S3Result, s3_error, to_s3_error};
 use crate::operations::Operation;
 use crate::query::Query;
 use crate::request::S3Request;
@@ -51,8 +53,15 @@ impl PublicAccess {
         if query.get("versionId").is_some() {
             return Ok(None);
         }
+        // A node that has just started may have missed a change of the setting.
+        let starting = |_| s3_error!(ServiceUnavailable, "the node is not ready; retry or use another node");
+        shared.backend.require_policy().map_err(starting)?;
+        // A node without a cluster has no setting, and fails below.
+        if shared.backend.view().is_some_and(|view| !view.allows_public_access) {
+            return Ok(None);
+        }
         let cached = cached_config(shared, bucket).await?;
-        let Some((generation, config)) = cached.as_deref() else { return Ok(None) };
+        let Some(LoadedConfig { generation, config, .. }) = cached.as_deref() else { return Ok(None) };
         let needed = Some(needed_access(operation, address, query)).filter(|read| config.allows(read));
         let listing = || Some(listing_of(address.key.as_ref()?.as_str())).filter(|read| config.allows(read));
         Ok(needed.or_else(listing).map(|read| Self { bucket: bucket.clone(), read, generation: *generation }))
@@ -69,8 +78,11 @@ impl PublicAccess {
     }
 
     async fn require(&self, shared: &Arc<S3Shared>, read: &PublicRead) -> S3Result<()> {
+        if !shared.allows_public_access() {
+            return Err(unsigned());
+        }
         match cached_config(shared, &self.bucket).await?.as_deref() {
-            Some((generation, config)) if *generation == self.generation && config.allows(read) => Ok(()),
+            Some(loaded) if loaded.generation == self.generation && loaded.config.allows(read) => Ok(()),
             _ => Err(unsigned()),
         }
     }

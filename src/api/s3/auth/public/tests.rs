@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use axum::http::{Method, Request, Response};
+use quorate_config::server::ListenerTls;
 use serde_json::{Value, json};
 
 use crate::S3Shared;
 use crate::operations::{OPERATIONS, Operation, Scope};
-use crate::tests::{open, route, send, send_with_headers};
+use crate::tests::{listener, open, route, send, send_with_headers};
 
 /// The operations that a configuration can make public, with the name of the access that each needs.
 const PUBLIC: [(&str, &str); 6] = [
@@ -251,6 +252,31 @@ async fn access_block_and_ownership_control_refuse_public_settings() {
     };
     assert_eq!([create("/new").await, create("/new").await, create("/site").await], [200, 200, 409]);
     assert_eq!(set_acl("/new?acl").await, 400);
+}
+
+#[tokio::test]
+async fn cluster_setting_suspends_and_refuses_public_policies_and_acls() {
+    let (node, allowed) = open();
+    site(&allowed, &[objects("*"), allow("s3:GetBucketLocation", "*", json!({}))]).await;
+    assert_eq!(send_with_headers(&allowed, "PUT", "/site?acl", "", PUBLIC_READ).await.status(), 200);
+    let node = node.with_view(|view| view.allows_public_access = false);
+    let s3 = S3Shared::new(Arc::new(node), Some(listener(ListenerTls::Node)));
+    assert_public(&s3, "in", "", "public_access=off").await;
+
+    let mut refusals = publish(&s3, "in/a").await;
+    refusals.push(send(&s3, "PUT", "/site?policy", &json!({"Statement": objects("*")}).to_string()).await);
+    for target in ["/site?acl", "/new"] {
+        refusals.push(send_with_headers(&s3, "PUT", target, "", PUBLIC_READ).await);
+    }
+    for response in refusals {
+        assert!(response.status() == 403 && response.body().contains("public_access=off"), "{response:?}");
+    }
+    assert_eq!(send(&s3, "HEAD", "/new", "").await.status(), 404);
+    for target in ["/site?acl", "/site/in/a?acl"] {
+        let acl = send(&s3, "GET", target, "").await;
+        assert!(acl.status() == 200 && !acl.body().contains("AllUsers"), "{acl:?}");
+    }
+    assert_public(&allowed, "in", "get list location", "public_access=on").await;
 }
 
 #[tokio::test]

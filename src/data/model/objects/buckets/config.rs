@@ -1,4 +1,4 @@
-//! The configuration of a bucket: public access, CORS rules, lifecycle rules and tags.
+//! The configuration of a bucket: public access, TLS statements, CORS rules, lifecycle rules and tags.
 //!
 //! The configuration is one linearizable item, separate from the bucket record that every put reads. It names the
 //! [`BucketGeneration`] for which it was written, and is ignored for any other. A new bucket therefore never inherits
@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::fmt;
 
 use bytes::Bytes;
+use quorate_protocol::formats::{FormatLevel, GatedFix};
 use quorate_protocol::register::Change;
 use quorate_protocol::types::{Address, BUCKET_CONFIGS_TABLE, Hlc};
 use quorate_protocol::wire::{GetReply, RangeRequest};
@@ -49,7 +50,7 @@ impl BucketGeneration {
 pub struct BucketConfig {
     /// The canned ACL.
     pub acl: BucketAcl,
-    /// The policy that makes objects public.
+    /// The policy that makes objects public, or demands TLS.
     pub policy: Option<PublicReadPolicy>,
     /// The CORS rules. The first one that matches a request applies.
     pub cors: Vec<CorsRule>,
@@ -113,10 +114,18 @@ impl BucketConfig {
     }
 
     /// Returns a copy that neither publishes nor deletes anything: it is private, and its lifecycle rules are disabled.
+    /// It keeps the TLS statements of the policy.
     #[must_use]
     pub fn deactivated(&self) -> Self {
         let lifecycle = self.lifecycle.iter().map(|rule| LifecycleRule { is_enabled: false, ..rule.clone() }).collect();
-        Self { acl: BucketAcl::Private, policy: None, lifecycle, ..self.clone() }
+        let policy = self.policy.as_ref().and_then(PublicReadPolicy::tls_only);
+        Self { acl: BucketAcl::Private, policy, lifecycle, ..self.clone() }
+    }
+
+    /// Returns the lowest format level whose nodes enforce the whole configuration.
+    #[must_use]
+    pub fn format_level(&self) -> FormatLevel {
+        if self.requires_tls() { GatedFix::SharedCluster.level() } else { FormatLevel::OLDEST }
     }
 
     /// Decodes the value of a configuration item.

@@ -2,11 +2,14 @@
 //!
 //! A policy publishes objects and listings, and an ACL publishes only listings. A [`PublicAccessBlock`] suspends either
 //! of them. Objects have no ACL of their own, and nothing lets anyone write.
+//!
+//! A policy can also have *TLS statements*, which deny requests without TLS. The S3 API accepts no other `Deny`, so
+//! every `Deny` in a stored document is one. They have no field in the record, and are never suspended.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::config::BucketConfig;
 use crate::objects::names::{BucketName, ObjectName};
@@ -37,7 +40,7 @@ pub enum BucketAcl {
     PublicRead,
 }
 
-/// A bucket policy that lets anyone read or list some objects.
+/// A bucket policy, which lets anyone read or list some objects, demands TLS, or does both.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 // The backups of 0.4.0 lack some fields.
 #[serde(default)]
@@ -80,9 +83,9 @@ pub struct PublicAccessBlock {
     pub block_public_acls: bool,
     /// Whether the bucket's ACL has no effect.
     pub ignore_public_acls: bool,
-    /// Whether a new policy is refused.
+    /// Whether a new public policy is refused.
     pub block_public_policy: bool,
-    /// Whether the bucket's policy has no effect.
+    /// Whether the bucket's policy publishes nothing.
     pub restrict_public_buckets: bool,
 }
 
@@ -119,6 +122,12 @@ impl BucketConfig {
             || self.effective_policy().is_some_and(|policy| !policy.listings.is_empty())
     }
 
+    /// Returns whether the policy has a TLS statement. Parses the document, so requests must use a cached result.
+    #[must_use]
+    pub fn requires_tls(&self) -> bool {
+        self.policy.as_ref().is_some_and(PublicReadPolicy::requires_tls)
+    }
+
     /// Returns the ACL, or the private one if the public access block suspends it.
     #[must_use]
     pub fn effective_acl(&self) -> BucketAcl {
@@ -146,6 +155,42 @@ impl PublicReadPolicy {
         let statements = [allow(&["s3:GetBucketLocation", "s3:ListBucket"], ""), allow(&["s3:GetObject"], "/*")];
         let document = json!({"Version": "2012-10-17", "Statement": statements}).to_string();
         Self { document, patterns: vec!["*".to_owned()], listings: vec![Vec::new()], allows_location: true }
+    }
+
+    /// Returns whether the policy allows anything.
+    #[must_use]
+    pub const fn is_public(&self) -> bool {
+        !self.patterns.is_empty() || !self.listings.is_empty() || self.allows_location
+    }
+
+    /// Returns whether the document has a TLS statement.
+    #[must_use]
+    pub fn requires_tls(&self) -> bool {
+        !self.tls_statements().is_empty()
+    }
+
+    /// Returns a policy that has only the TLS statements of this one, or `None` if there are none.
+    pub(super) fn tls_only(&self) -> Option<Self> {
+        let statements = self.tls_statements();
+        if statements.is_empty() {
+            return None;
+        }
+        if !self.is_public() {
+            return Some(self.clone());
+        }
+        let document = json!({"Version": "2012-10-17", "Statement": statements}).to_string();
+        Some(Self { document, ..Self::default() })
+    }
+
+    fn tls_statements(&self) -> Vec<Value> {
+        // The Rust client can store a policy without a document.
+        let mut root: Value = serde_json::from_str(&self.document).unwrap_or_default();
+        let mut statements = match root.get_mut("Statement").map(Value::take) {
+            Some(Value::Array(statements)) => statements,
+            single => single.into_iter().collect(),
+        };
+        statements.retain(|statement| statement["Effect"] == "Deny");
+        statements
     }
 
     /// Returns whether the policy allows `read`.
@@ -195,6 +240,12 @@ impl fmt::Display for BucketAcl {
 
 impl fmt::Display for PublicReadPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.requires_tls() {
+            if !self.is_public() {
+                return f.write_str("requires-tls");
+            }
+            f.write_str("requires-tls ")?;
+        }
         // The audit log truncates long entries, so the listings and the broadest patterns come first.
         if !self.listings.is_empty() {
             f.write_str(if self.listings.iter().any(Vec::is_empty) { "listings=all " } else { "listings=some " })?;
@@ -208,6 +259,25 @@ impl fmt::Display for PublicReadPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deactivated_configuration_keeps_only_the_tls_statements() {
+        let config = |statement: Value, allows_location| {
+            let document = format!(" {}", json!({"Statement": statement}));
+            let policy = PublicReadPolicy { document, allows_location, ..PublicReadPolicy::default() };
+            BucketConfig { policy: Some(policy), ..BucketConfig::default() }
+        };
+        let allow = json!({"Effect": "Allow", "Sid": "Deny"});
+        let deny = json!({"Effect": "Deny"});
+        assert!(config(allow.clone(), true).deactivated().is_default());
+        let private = config(deny.clone(), false);
+        assert_eq!(private.deactivated(), private);
+        let both = config(json!([allow, deny]), true).deactivated();
+        assert!(both.requires_tls() && !both.allows(&PublicRead::Location));
+        let policy = both.policy.unwrap();
+        assert!(!policy.document.contains("Allow"), "{}", policy.document);
+        assert_eq!(policy.to_string(), "requires-tls");
+    }
 
     #[test]
     fn wildcard_matches_any_text_and_pieces_do_not_overlap() {
