@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::access::{
     AccessKey, AccessLevel, AccessPolicy, Credential, Principal, QuotaSubject, Quotas, ResourcePattern,
-    RevokedCertificates,
+    RevokedCertificates, Verifier,
 };
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::WallTime;
 use serde::{Deserialize, Serialize};
 
-/// The grants, bearer tokens, S3 access keys and quotas that were in effect, and the revoked certificates.
+/// The grants, credentials and quotas that were in effect, and the revoked certificates.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AccessSnapshot {
     grants: Vec<(Principal, ResourcePattern, AccessLevel)>,
@@ -46,6 +47,12 @@ impl AccessSnapshot {
         Self { omitted_credentials: self.credentials.len(), credentials: BTreeMap::new(), ..self }
     }
 
+    /// Returns the lowest format level whose releases understand every entry.
+    pub(crate) fn format_level(&self) -> FormatLevel {
+        let policy = self.additions(&AccessPolicy::default(), WallTime::default()).format_level();
+        self.settings.as_ref().map_or(policy, |(_, values)| policy.max(settings_level(values)))
+    }
+
     /// Returns the IDs of the access keys that only a development cluster accepts. They are never restored.
     pub(crate) fn weak_keys(&self) -> impl Iterator<Item = &String> {
         self.credentials.iter().filter(|(id, credential)| is_weak(id, credential)).map(|(id, _)| id)
@@ -64,6 +71,7 @@ impl AccessSnapshot {
         });
         let known: BTreeSet<_> = current.credential_entries().map(|(id, _)| id).collect();
         let credentials = self.strong_credentials().filter(|(id, _)| !known.contains(id.as_str()));
+        let credentials = credentials.filter(|(_, credential)| !is_superseded(credential, current));
         let credentials =
             credentials.map(|(id, credential)| AccessPolicy::new_credential(id.clone(), credential.clone()));
         let known: BTreeMap<_, _> = current.revoked_certificates().iter().collect();
@@ -78,15 +86,59 @@ impl AccessSnapshot {
     /// Describes the entries that `policy` does not have in the same form.
     pub(crate) fn absent_from(&self, policy: &AccessPolicy) -> Vec<String> {
         let grants = self.grants.iter().filter(|(who, pattern, level)| policy.level(who, pattern) != Some(*level));
-        let present: BTreeMap<_, _> = policy.credentials().collect();
-        let credentials =
-            self.strong_credentials().filter(|(id, credential)| present.get(id.as_str()) != Some(credential));
+        let credentials = self.strong_credentials().filter(|(id, credential)| !is_in_effect(id, credential, policy));
         let quotas = self.quotas.iter().filter(|(subject, limit)| policy.quotas().limit(subject) != Some(*limit));
         grants
             .map(|(principal, pattern, level)| format!("the grant `{principal} {level} {pattern}`"))
-            .chain(credentials.map(|(id, credential)| format!("the credential {id} of {}", credential.principal)))
+            .chain(credentials.map(|(id, credential)| format!("the {}", describe_credential(id, credential))))
             .chain(quotas.map(|(subject, _)| format!("the quota of {subject}")))
             .collect()
+    }
+}
+
+/// Names a credential in the plan of a restore.
+#[must_use]
+pub fn describe_credential(id: &str, credential: &Credential) -> String {
+    let principal = &credential.principal;
+    match &credential.verifier {
+        Verifier::Issuer(issuer) => format!("issuer {} with the keys {:?}", issuer.url, issuer.keys.to_string()),
+        Verifier::Trust { rule, .. } => {
+            format!("trust rule {id} of {principal} for {} at {}", rule.subject, rule.issuer)
+        }
+        Verifier::Token { .. } | Verifier::Key(_) | Verifier::ExpiringKey { .. } => {
+            format!("credential {id} of {principal}")
+        }
+    }
+}
+
+/// Returns the format level that a cluster needs to store `values`.
+pub(crate) fn settings_level(values: &SettingValues) -> FormatLevel {
+    values.keys().map(|setting| setting.format_level()).max().unwrap_or(FormatLevel::OLDEST)
+}
+
+/// Returns whether an entry with another ID rules out a saved issuer or trust rule.
+///
+/// The saved keys of an issuer must not follow or outlive the cluster's. The rule of a revoked issuer would take effect
+/// as soon as that is added again, and the copy of a rule would survive the revocation of the original.
+fn is_superseded(credential: &Credential, current: &AccessPolicy) -> bool {
+    match &credential.verifier {
+        Verifier::Issuer(issuer) => current.has_issuer_entry(&issuer.url),
+        Verifier::Trust { rule, .. } => {
+            let is_revoked = current.issuer(&rule.issuer).is_none() && current.has_issuer_entry(&rule.issuer);
+            is_revoked || current.trust_rule_id(&credential.principal, rule).is_some()
+        }
+        Verifier::Token { .. } | Verifier::Key(_) | Verifier::ExpiringKey { .. } => false,
+    }
+}
+
+/// Returns whether `policy` has a saved credential. An issuer or a trust rule may have another ID there.
+fn is_in_effect(id: &str, credential: &Credential, policy: &AccessPolicy) -> bool {
+    match &credential.verifier {
+        Verifier::Issuer(issuer) => policy.issuer(&issuer.url).is_some_and(|(_, other)| other == issuer),
+        Verifier::Trust { rule, .. } => policy.trust_rule_id(&credential.principal, rule).is_some(),
+        Verifier::Token { .. } | Verifier::Key(_) | Verifier::ExpiringKey { .. } => {
+            policy.credential(id) == Some(credential)
+        }
     }
 }
 
@@ -96,9 +148,62 @@ fn is_weak(id: &str, credential: &Credential) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::access::AccessSecret;
+    use quorate_protocol::access::{AccessSecret, Issuer, KeySource, TrustRule};
 
     use super::*;
+
+    const ISSUER: &str = "https://ci";
+
+    /// Returns a policy with an issuer and its rule. The nonce decides their IDs.
+    fn web_identity(keys: &str, nonce: u32) -> AccessPolicy {
+        let now = WallTime::default();
+        let issuer = Issuer { url: ISSUER.parse().unwrap(), keys: KeySource::Stored(keys.to_owned()) };
+        let rule =
+            TrustRule { issuer: issuer.url.clone(), audience: "q".parse().unwrap(), subject: "job".parse().unwrap() };
+        let secret = AccessSecret::new("secret".into());
+        let rule = AccessPolicy::new_trust_rule("etl".parse().unwrap(), rule, secret, now, nonce.into());
+        AccessPolicy::default().issuer_change(issuer, now, nonce).join(rule)
+    }
+
+    #[test]
+    fn web_identities_are_saved_only_with_credentials_and_need_their_level() {
+        let policy = web_identity("old", 9);
+        let json = serde_json::to_string(&AccessSnapshot::of(&policy)).unwrap();
+        let snapshot: AccessSnapshot = serde_json::from_str(&json).unwrap();
+        assert_eq!(snapshot.additions(&AccessPolicy::default(), WallTime::default()), policy);
+        assert_eq!(snapshot.format_level().number(), 5);
+
+        let unencrypted = snapshot.without_credentials();
+        assert_eq!(unencrypted.omitted_credentials, 2);
+        assert!(!serde_json::to_string(&unencrypted).unwrap().contains(ISSUER));
+        assert_eq!(unencrypted.format_level(), FormatLevel::OLDEST);
+    }
+
+    #[test]
+    fn restore_keeps_an_issuer_that_was_revoked_or_replaced_under_another_id() {
+        let snapshot = AccessSnapshot::of(&web_identity("old", 9));
+        let replaced = web_identity("new", 1);
+        let revoked = replaced.issuer_revocation(&ISSUER.parse().unwrap());
+        for (current, absent) in [(web_identity("old", 1), 0), (replaced, 1), (revoked, 2)] {
+            assert!(snapshot.additions(&current, WallTime::default()).is_empty());
+            assert_eq!(snapshot.absent_from(&current).len(), absent);
+        }
+    }
+
+    #[test]
+    fn each_entry_that_the_previous_release_lacks_raises_the_level() {
+        for (fields, level) in [
+            (r#""grants": [["etl", "bucket:lake", "Read"]], "settings": [3, {"table_quorum": 1}]"#, 4),
+            (r#""grants": [["etl", "bucket:lake/raw/*", "Read"]]"#, 5),
+            (r#""grants": [["etl", "metrics", "Read"]]"#, 5),
+            (r#""grants": [], "quotas": [["bucket:data-*", 1]]"#, 5),
+            (r#""grants": [], "settings": [3, {"public_access": 0}]"#, 5),
+        ] {
+            let json = format!(r#"{{{fields}, "credentials": {{}}, "omitted_credentials": 0}}"#);
+            let snapshot: AccessSnapshot = serde_json::from_str(&json).unwrap();
+            assert_eq!(snapshot.format_level().number(), level, "{fields}");
+        }
+    }
 
     #[test]
     fn restore_revokes_the_certificates_that_the_cluster_still_accepts() {

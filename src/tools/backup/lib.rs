@@ -33,6 +33,7 @@ mod segment;
 mod storage;
 mod verify;
 
+pub use access::describe_credential;
 pub use cluster::Cluster;
 pub use create::create;
 pub use error::{BackupError, Defect, Defects, FileDefect};

@@ -5,6 +5,7 @@ use std::iter::Sum;
 use std::ops::AddAssign;
 
 use quorate_model::objects::{BucketConfig, BucketName, Versioning, object_at};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{ConflictPolicy, Strictness, TableOwner, WallTime};
 use quorate_protocol::wire::BackupQuality;
@@ -18,11 +19,13 @@ use crate::restore::{Collection, Selection};
 use crate::segment::IndexEntry;
 use crate::verify::invalid_manifest;
 
-/// The format of new manifests, and the highest that this version reads. Format 2 added DynamoDB tables and ordered
+/// The highest format of manifests that this version reads and writes. Format 2 added DynamoDB tables and ordered
 /// tables. Format 3 added snapshots, missing items, the quorums of tables and further cluster settings. Format 4 added
 /// public access blocks and the tags of lifecycle rules, which an older reader must not ignore. Format 5 added object
-/// versions.
-pub(crate) const MANIFEST_FORMAT: u64 = 5;
+/// versions. Format 6 added the access policy, the settings and the bucket policies of format level 5.
+pub(crate) const MANIFEST_FORMAT: u64 = 6;
+/// The highest format that the releases of [`FormatLevel::OLDEST`] read.
+const OLDEST_LEVEL_FORMAT: u64 = 5;
 
 /// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
 /// must not make the manifest exceed the size of a file.
@@ -190,6 +193,14 @@ impl Sum for ItemCounts {
 }
 
 impl BackupManifest {
+    /// Returns the lowest format that has all of the content. The previous release refuses a whole repository for one
+    /// newer manifest, and must be able to use it as long as the cluster can be rolled back.
+    pub(crate) fn lowest_format(&self) -> u64 {
+        let configs = self.buckets.values().filter_map(|bucket| bucket.config.as_ref()).map(BucketConfig::format_level);
+        let mut levels = configs.chain(self.access.as_ref().map(AccessSnapshot::format_level));
+        if levels.any(|level| level > FormatLevel::OLDEST) { MANIFEST_FORMAT } else { OLDEST_LEVEL_FORMAT }
+    }
+
     /// Returns a time from which on no write is in the backup: the instant of a snapshot, or else the backup's end.
     #[must_use]
     pub fn recovery_point(&self) -> WallTime {
@@ -336,7 +347,7 @@ impl BackupManifest {
 
 #[cfg(test)]
 mod tests {
-    use quorate_model::objects::CorsRule;
+    use quorate_model::objects::{CorsRule, PublicReadPolicy};
     use serde_json::json;
 
     use super::*;
@@ -355,6 +366,22 @@ mod tests {
         let config = config_bytes.map(|bytes| BucketConfig { cors: vec![rule(bytes)], ..BucketConfig::default() });
         let summary = BucketSummary { config, ..BucketSummary::default() };
         (BucketName::new(&format!("bucket-{number}")).unwrap(), summary)
+    }
+
+    #[test]
+    fn manifest_has_the_latest_format_only_if_its_content_needs_it() {
+        let mut manifest = manifest();
+        manifest.add_buckets(vec![bucket(0, Some(1))]);
+        for (resource, format) in [("bucket:lake", 5), ("bucket:lake/raw/*", 6)] {
+            let access = json!({ "grants": [["etl", resource, "Read"]], "credentials": {}, "omitted_credentials": 0 });
+            manifest.access = serde_json::from_value(access).unwrap();
+            assert_eq!(manifest.lowest_format(), format);
+        }
+        manifest.access = None;
+        let document = json!({ "Statement": { "Effect": "Deny" } }).to_string();
+        let policy = Some(PublicReadPolicy { document, ..PublicReadPolicy::default() });
+        manifest.buckets.get_mut("bucket-0").unwrap().config = Some(BucketConfig { policy, ..BucketConfig::default() });
+        assert_eq!(manifest.lowest_format(), 6);
     }
 
     #[test]

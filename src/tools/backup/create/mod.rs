@@ -317,7 +317,7 @@ impl<'a> BackupJob<'a> {
             )));
         }
         let [manifest] = manifest;
-        Ok(BackupManifest { finished: self.cluster.client.now(), ..manifest })
+        Ok(BackupManifest { format: Some(manifest.lowest_format()), finished: self.cluster.client.now(), ..manifest })
     }
 
     /// Adds the table settings and the access policy to the manifest.
@@ -460,7 +460,8 @@ impl<'a> BackupJob<'a> {
         };
         let access = if self.repository.is_encrypted() { access } else { access.without_credentials() };
         if access.omitted_credentials > 0 {
-            progress.warn("tokens and access keys are left out, because the repository is not encrypted".to_owned());
+            let omitted = "tokens, access keys, issuers and trust rules";
+            progress.warn(format!("{omitted} are left out, because the repository is not encrypted"));
         }
         self.manifest.borrow_mut().access = Some(access);
         Ok(())

@@ -4,12 +4,15 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::objects::{BucketName, ObjectError, Versioning};
+use quorate_model::registers::RegisterStore as _;
+use quorate_protocol::formats::GatedFix;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::settings::Setting;
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 
 use super::settings::{LargestValue, SettingsPlan};
 use super::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreTarget};
+use crate::access::settings_level;
 use crate::cluster::Cluster;
 use crate::error::{BackupError, Result};
 use crate::manifest::{BackupManifest, ItemCounts, MissingItem};
@@ -26,8 +29,8 @@ impl<'a> RestorePlan<'a> {
     /// Plans the restore of a backup.
     ///
     /// # Errors
-    /// Fails if the selection is not in the backup, a file is missing, the client lacks access, or the restore would
-    /// overwrite or lose data in a way that `options` do not allow.
+    /// Fails if the selection is not in the backup, a file is missing, the client lacks access, the cluster's format
+    /// level is too low, or the restore would overwrite or lose data in a way that `options` do not allow.
     pub async fn new(
         cluster: &'a Cluster<'a>,
         repository: &'a Repository,
@@ -66,6 +69,7 @@ impl<'a> RestorePlan<'a> {
         plan.check_settings().await?;
         plan.check_versioning().await?;
         plan.check_bucket_configs().await?;
+        plan.check_format_level()?;
         if let hints @ 1.. = plan.manifest.pending_hints {
             let hints = plural(hints, "hint");
             cluster.progress.warn(format!("fallback nodes held {hints} during the backup; it may lack those writes"));
@@ -89,7 +93,10 @@ impl<'a> RestorePlan<'a> {
                 ));
             }
             if let omitted @ 1.. = access.omitted_credentials {
-                progress.warn(format!("the backup is not encrypted, so it lacks {}", plural(omitted, "credential")));
+                progress.warn(format!(
+                    "the backup is not encrypted, so it lacks {} (tokens, access keys, issuers or trust rules)",
+                    plural(omitted, "credential")
+                ));
             }
             return Ok(());
         }
@@ -102,6 +109,31 @@ impl<'a> RestorePlan<'a> {
             self.cluster.retry(async || Ok(client.tables().check_admin(table).await?)).await?;
         }
         Ok(())
+    }
+
+    /// Checks that the cluster can enforce all that the restore stores. The nodes would refuse grants only after the
+    /// data is written, and would ignore a TLS statement.
+    fn check_format_level(&self) -> Result<()> {
+        let fix = GatedFix::SharedCluster;
+        if self.cluster.client.model_store().enables(fix) {
+            return Ok(());
+        }
+        let level = fix.level();
+        let mut configs = self.targets.values().filter_map(|target| target.new_config.as_ref());
+        let content = if self.access_additions.format_level() >= level {
+            "grants, credentials or quotas"
+        } else if settings_level(&self.new_cluster_settings()) >= level {
+            "settings"
+        } else if configs.any(|config| config.format_level() >= level) {
+            "bucket policies"
+        } else {
+            return Ok(());
+        };
+        Err(BackupError::Refused(format!(
+            "backup {} has {content} that need format level {level}; nothing was changed; upgrade all nodes, and run \
+             `quorate cluster enable-formats`",
+            self.manifest.id
+        )))
     }
 
     /// Counts the selected entries, and checks that their files exist.

@@ -4,10 +4,11 @@ use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use quorate_backup::{
     BackupId, Collection, Defects, DynamoDbName, ExistingPolicy, MarkerGuard, Progress, Repository, RestoreOptions,
-    RestorePlan, RestoreStats, RestoreTarget, Selection, TightQuota,
+    RestorePlan, RestoreStats, RestoreTarget, Selection, TightQuota, describe_credential,
 };
 use quorate_client::Client;
 use quorate_model::objects::BucketName;
+use quorate_protocol::access::QuotaSubject;
 use quorate_protocol::types::TableName;
 use serde_json::{Value as Json, json};
 
@@ -79,7 +80,8 @@ pub(super) struct RestoreArgs {
     /// cluster settings. It can publish or expire data, and weaken guarantees. The command then waits for the indexes.
     ///
     /// By default, a bucket that has a configuration keeps it. Any other stays private, and gets the saved CORS rules
-    /// and a disabled copy of the saved lifecycle rules. TTLs and streams are off, and only safer settings are stored.
+    /// and TLS statements, and a disabled copy of the saved lifecycle rules. TTLs and streams are off, and only safer
+    /// settings are stored.
     #[arg(long, conflicts_with_all = ["table", "key", "new_name"])]
     exact_bucket_config: bool,
     /// Show the plan, and change nothing.
@@ -234,9 +236,12 @@ fn describe_effect(options: &RestoreOptions) -> String {
 }
 
 fn describe_quota(TightQuota { subject, limit, usage }: &TightQuota) -> String {
+    // The shell must not expand a pattern.
+    let argument =
+        if matches!(subject, QuotaSubject::BucketPattern(_)) { format!("'{subject}'") } else { subject.to_string() };
     format!(
         "{subject} will have up to about {}, and its quota refuses writes beyond {}; raise it with `quorate quota set \
-         {subject} SIZE`",
+         {argument} SIZE`",
         units::bytes(*usage),
         units::bytes(*limit)
     )
@@ -278,8 +283,7 @@ fn plan_text(plan: &RestorePlan<'_>) -> String {
 fn access_additions(plan: &RestorePlan<'_>) -> Vec<String> {
     let policy = plan.access_additions();
     let grants = policy.grants().map(|(principal, pattern, level)| format!("grant {principal} {level} {pattern}"));
-    let credentials =
-        policy.credentials().map(|(id, credential)| format!("credential {id} of {}", credential.principal));
+    let credentials = policy.credentials().map(|(id, credential)| describe_credential(id, credential));
     let revoked =
         policy.revoked_certificates().iter().map(|(identity, _)| format!("revocation of {}", identity.escape_debug()));
     let quotas = policy.quotas().limits().map(|(subject, limit)| format!("quota {subject} {}={limit}", subject.unit()));
