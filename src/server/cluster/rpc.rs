@@ -479,7 +479,8 @@ fn lost_items_reply(handles: &NodeHandles, after: &[u8]) -> Result<(Kind, Bytes)
     Ok((Kind::LostItemsReply, encode_control(&keys)))
 }
 
-const fn is_answered_with_metadata(kind: Kind) -> bool {
+/// Returns whether the reply to a request has entries of the access policy, or the stored settings.
+const fn is_answered_with_policy(kind: Kind) -> bool {
     matches!(
         kind,
         Kind::Metadata
@@ -488,20 +489,25 @@ const fn is_answered_with_metadata(kind: Kind) -> bool {
             | Kind::ChangeQuotas
             | Kind::ChangeSettings
             | Kind::EnableFormats
+            | Kind::QuotaUsage
     )
 }
 
-/// Fails if an administrator's command cannot decode the access policy. Hiding a grant would misreport who has access.
+/// Fails if an administrator's command cannot decode the access policy or the settings. Hiding an entry would misreport
+/// who has access.
 fn require_policy_level(handles: &NodeHandles, peer: &Peer, frame: &Frame) -> Result<(), Failure> {
-    if peer.node().is_some() || !frame.kind().is_some_and(is_answered_with_metadata) {
+    if peer.node().is_some() || !frame.kind().is_some_and(is_answered_with_policy) {
         return Ok(());
     }
-    let level = handles.access.policy().format_level();
+    let Some(metadata) = handles.cluster.metadata() else { return Ok(()) };
+    let level = metadata.access().format_level().max(metadata.settings().format_level());
     if peer.hello().supported_level() >= level {
         return Ok(());
     }
-    let message =
-        format!("the access policy has a grant of format level {level}; nothing was changed; upgrade this command");
+    let message = format!(
+        "the cluster has a grant, credential, quota or setting of format level {level}; nothing was changed; upgrade \
+         this command"
+    );
     Err(Failure::new(FailureCode::Unsupported, message))
 }
 
@@ -532,9 +538,13 @@ fn decode_bootstrap(frame: &Frame) -> Result<Bootstrap, Failure> {
 }
 
 /// Decodes the metadata of a `Change` or a `Join`, which must have no access policy. A joining node could not tell
-/// which entries are new, so gossip would spread them without an audit entry.
+/// which entries are new, so gossip would spread them without an audit entry. Its settings must fit its format level.
 fn decode_admin_metadata(record: &[u8]) -> Result<ClusterMetadata, Failure> {
     let metadata = ClusterMetadata::from_record(record).map_err(bad_input)?;
+    let level = metadata.settings().format_level();
+    if level > metadata.formats().enabled() {
+        return Err(bad_input(format!("the settings need format level {level}; nothing was changed")));
+    }
     if metadata.access().is_empty() {
         return Ok(metadata);
     }
