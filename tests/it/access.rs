@@ -19,6 +19,7 @@ use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
 use crate::access_web::{add_token, http_client, s3_client};
+use crate::audit::wait_for_last_lines;
 use crate::formats::call;
 use crate::rebalance::change;
 use crate::resource_faults::{load_shim, set_rule};
@@ -33,6 +34,9 @@ use crate::{DEADLINE, poll, wait_for};
 pub(crate) const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
 /// The exit code of a denied command.
 pub(crate) const DENIED: i32 = 8;
+/// A key set with the public key of RFC 7517, appendix A.1.
+pub(crate) const KEY_SET: &str = r#"{"keys": [{"kty": "EC", "crv": "P-256", "kid": "first",
+    "x": "MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4", "y": "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM"}]}"#;
 /// The shortest `--timeout` that running members meet on a busy machine. A command waits that long for a stopped one.
 const TIMEOUT: &str = "--timeout 2s";
 
@@ -640,4 +644,54 @@ fn node_without_a_majority_denies_with_a_retryable_error() {
         failure if failure.code.is_retryable() => Err(failure.message),
         _ => Ok(()),
     });
+}
+
+#[test]
+fn issuer_keeps_its_trust_rules_until_it_is_revoked() {
+    let cluster = TestCluster::start(ONE_NODE);
+    let run = |line: &str, code: i32| cluster.as_admin(&format!("access {line}")).expect_code(code);
+    let add_issuer = |keys: &str| {
+        cluster.admin("access issuer add https://k8s.example --jwks-file -").stdin(keys.as_bytes()).run().expect_code(0)
+    };
+    run("issuer add https://k8s.example", 2);
+    run("issuer add https://k8s.example --jwks-url http://127.0.0.1/keys", 1).expect_stderr(&["use https://"]);
+    add_issuer(KEY_SET).expect_stdout(&["created issuer"]);
+    add_issuer(&KEY_SET.replace(' ', "")).expect_stdout(&["already exists"]);
+
+    let trust = "trust add etl --audience quorate --subject repo:acme/* --json --issuer https://k8s.example";
+    run(&format!("{trust}/"), 4).expect_stderr(&["did you mean https://k8s.example?"]);
+    run(&trust.replace("acme/", ""), 2).expect_stderr(&["must name an owner"]);
+    let [first, repeated] = [(); 2].map(|()| run(trust, 0).json());
+    assert!(first["id"] == repeated["id"] && repeated["created"] == false, "{first} {repeated}");
+    let other = run(&trust.replace("etl", "web"), 0).json();
+    let other = other["id"].as_str().unwrap();
+    run(&format!("key revoke {other}"), 4);
+    run(&format!("trust revoke {other}"), 0);
+    run(&format!("trust revoke {other}"), 4);
+
+    add_issuer(&KEY_SET.replace("first", "second")).expect_stdout(&["replaced the keys"]);
+    assert_eq!(run("issuer list --json", 0).json()["jwks"]["keys"][0]["kid"], "second");
+    let rule = run("trust list --json", 0).json();
+    assert!(rule["id"] == first["id"] && rule["subject"] == "repo:acme/*" && rule.get("secret").is_none(), "{rule}");
+    for line in ["key list", "token list", "trust list web"] {
+        run(line, 0).expect_stderr(&["found no entries"]);
+    }
+
+    run("issuer revoke https://k8s.example", 0).expect_stdout(&["and 1 trust rule"]);
+    run("issuer revoke https://k8s.example", 4);
+    run("trust list", 0).expect_stderr(&["found no entries"]);
+    let revocations = ["access.issuer.revoke..https://k8s.example", "access.trust.revoke..subject=repo:acme/*"];
+    wait_for_last_lines(&cluster, &revocations);
+}
+
+#[test]
+fn reduced_folder_grant_names_the_grants_that_still_cover_it() {
+    let cluster = TestCluster::start(ONE_NODE);
+    let run = |line: &str| cluster.as_admin(&format!("access {line}")).expect_code(0);
+    run("grant etl write bucket:la* bucket:lake/raw/* bucket:lake/raw/2027/* bucket:lake/\u{202e}/*");
+    for line in ["grant etl read bucket:lake/raw/2027/*", "revoke etl bucket:lake/raw/2027/*"] {
+        let output = run(line).expect_stderr(&["`etl write bucket:la*`", "`etl write bucket:lake/raw/*`"]);
+        assert_eq!(output.stderr.matches("still has").count(), 2, "{output}");
+    }
+    run("list etl").expect_stdout(&[r"bucket:lake/\u202e/*"]);
 }

@@ -3,6 +3,7 @@
 //! This build plays that release, limited to its format level. `make soak SUITE=upgrade` uses the real binary.
 
 mod load;
+mod shared_cluster;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -151,6 +152,14 @@ fn upgrade_under_load(old: &Release) {
     let grants = old.command(cluster.admin("access list shop")).run().expect_code(0).text();
     for pass in 0..3 {
         assert!((0..3).all(|node| grants.contains(&format!("table:t{pass}{node}"))), "a grant was lost:\n{grants}");
+    }
+    if old.program != new.program {
+        old.command(repository.command("verify latest")).run().expect_code(0);
+        cluster.as_admin("access grant shop read bucket:load/raw/*").expect_code(0);
+        old.command(cluster.admin("access list shop")).run().expect_code(1).expect_stderr(&["upgrade this command"]);
+        back_up(new).expect_code(0);
+        let restore = repository.command("restore latest --dry-run").env("QUORATE_PROFILE", &profile);
+        old.command(restore).run().expect_code(1).expect_stderr(&["has format 6", "upgrade Quorate"]);
     }
 }
 
