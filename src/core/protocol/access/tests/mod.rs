@@ -15,6 +15,9 @@ use crate::wire::{
     ScanRequest, TableAdminCheck, TableChange, UpdateRequest, WriteMode, decode_control, encode_control,
 };
 
+mod folders;
+mod web_identities;
+
 fn shop() -> Principal {
     "shop".parse().unwrap()
 }
