@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::BitOr;
+use std::sync::LazyLock;
 
 use quorate_model::objects::matches_wildcards;
 

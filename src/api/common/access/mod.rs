@@ -21,6 +21,8 @@ mod session;
 mod session_policy;
 mod session_token;
 mod signer;
+#[cfg(test)]
+mod tests;
 
 pub use self::actions::{S3Action, S3Actions};
 pub use self::session::{Session, SessionCache};

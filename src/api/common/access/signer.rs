@@ -87,6 +87,7 @@ impl Signer {
     }
 
     /// Like [`Self::authorize`] for the level `read`, but does not count a denial.
+    #[must_use]
     pub fn may_read(&self, backend: &dyn Authorizer, resource: Resource<'_>, actions: S3Actions) -> bool {
         let policy = self.session().and_then(Session::policy);
         policy.is_none_or(|policy| policy.allows(actions, resource)) && backend.may_read(&self.principal, resource)
