@@ -22,6 +22,8 @@ mod key_set;
 mod operations;
 mod parameters;
 mod service;
+#[cfg(test)]
+mod tests;
 mod web_token;
 mod xml;
 
