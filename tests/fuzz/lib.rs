@@ -11,6 +11,7 @@ use std::sync::Once;
 use bytes::Bytes;
 use cap::Cap;
 
+mod access;
 mod backup;
 mod dynamodb;
 mod protocol;
@@ -21,6 +22,7 @@ mod values;
 
 /// All targets.
 pub static TARGETS: &[Target] = &[
+    Target { name: "access", decode: access::decode, base_bytes: 8 << 20 },
     // The largest files are only a few bytes long when compressed.
     Target { name: "backup", decode: backup::decode, base_bytes: 104 << 20 },
     // An item of 400 KB that consists of tiny maps takes about 60 MiB, and a round trip holds two copies.

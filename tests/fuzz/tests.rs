@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::{TARGETS, s3};
+use crate::{TARGETS, access, s3};
 
 /// A lock that keeps one test from using up the memory limit of another, if they share a process.
 static MEMORY: Mutex<()> = Mutex::new(());
@@ -41,5 +41,15 @@ fn valid_s3_scripts_succeed() {
             "{}: {statuses:?}",
             path.display()
         );
+    }
+}
+
+/// If the target's signatures stopped being accepted, it would silently cover nothing behind them.
+#[test]
+fn access_target_accepts_exactly_its_valid_inputs() {
+    let _memory = MEMORY.lock();
+    for path in entries("access") {
+        let is_valid = path.file_name().unwrap().to_string_lossy().starts_with("valid-");
+        assert_eq!(access::run(&fs::read(&path).unwrap()), is_valid, "{}", path.display());
     }
 }
