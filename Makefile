@@ -41,7 +41,8 @@ UNIT := $(LOCKED) --workspace --lib --test fuzz
 RELEASE := $(LOCKED) --release --package quorate
 
 # The standard runner has no time limit. `--foreground` keeps the tests within reach of Ctrl-C.
-TEST := cargo test --config "target.'cfg(unix)'.runner = 'timeout --foreground --verbose 60m'"
+TEST_TIMEOUT := 60m
+TEST := cargo test --config "target.'cfg(unix)'.runner = 'timeout --foreground --verbose $(TEST_TIMEOUT)'"
 
 # The names of the tests that are marked `#[ignore = "TIER"]`: $(call tier,TIER)
 tier = $$(grep -rhA1 --include='*.rs' '\[ignore = "$(1)"\]$$' src tests | sed -n 's/.*fn \(\w*\)(.*/\1/p')
