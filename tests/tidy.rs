@@ -690,9 +690,9 @@ fn numbers_of_commands_settings_and_other_concepts_are_pinned() {
     let page = |name: &str, headings: &[&str]| count_lines(&format!("src/docs/reference/{name}.md"), headings);
     let protocol = |file: &str, opening: &str| count_members(&format!("src/core/protocol/{file}"), opening);
     let counts = [
-        ("commands and their groups", 113, page("commands", &["## quorate ", "### quorate "])),
-        ("node settings", 50, page("configuration", &["## `", "### `"]) - page("configuration", &["## `["])),
-        ("cluster settings", 8, protocol("settings.rs", "    pub enum Setting")),
+        ("commands and their groups", 121, page("commands", &["## quorate ", "### quorate "])),
+        ("node settings", 51, page("configuration", &["## `", "### `"]) - page("configuration", &["## `["])),
+        ("cluster settings", 9, protocol("settings.rs", "    pub enum Setting")),
         ("findings", 56, page("findings", &["## `"])),
         ("alerts", 42, read("grafana/alerts.yml").matches("- alert: ").count()),
         ("metrics", 199, page("metrics", &["| `"])),

@@ -110,6 +110,7 @@ mod status_output;
 mod systemd_units;
 mod table_rules;
 mod tables;
+mod teams;
 mod ttl;
 mod unknown_outcome;
 // Only a debug build can play the previous release.

@@ -584,7 +584,7 @@ impl Authenticator for FakeBackend {
         }
         self.authenticate(id)?;
         let secret = AccessSecret::new(self.state.lock().secret.unwrap_or(SECRET).to_owned());
-        Ok(SigningCredential { id: id.into(), principal: "shop".parse().unwrap(), secret })
+        Ok(SigningCredential { id: id.into(), principal: "shop".parse().unwrap(), secret, expires: None })
     }
 
     fn session_parent(&self, id: &str) -> Result<SigningCredential, Failure> {

@@ -115,8 +115,9 @@ impl SessionRequest {
         let origin = Arc::new(SessionOrigin { parent: parent.id.clone(), name: self.name, subject });
         request_record::update(|record| record.session = Some(origin.clone()));
         let (id, arn) = describe_session(service, parent.principal.as_str(), &origin);
-        // Responses state the expiry in whole seconds.
-        let expires = service.backend.now().as_millis() / 1000 + self.seconds;
+        // Responses state the expiry in whole seconds. A session ends with its parent, and its client should know.
+        let requested = service.backend.now().as_millis() / 1000 + self.seconds;
+        let expires = parent.expires.map_or(requested, |end| requested.min(end.as_millis() / 1000));
         let expiration = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expires));
         let claims =
             SessionClaims { origin, expires: WallTime::from_millis(expires * 1000), policy: self.policy, chaining };

@@ -150,7 +150,7 @@ impl RequestLog {
         drop(state);
         drop(evicted);
         if let Some((record, suppressed)) = line {
-            trace::log(&trace::describe(self, &record), class, suppressed);
+            trace::log(&trace::describe(self, &record), record.session.as_deref(), class, suppressed);
         }
     }
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_frontend::access::SessionOrigin;
 use quorate_frontend::request_record::{Outcome, RequestRecord, kind_name};
+use quorate_protocol::access::ClaimText;
 use quorate_protocol::ring::partition_of;
 use quorate_protocol::timeline::{Component, Span};
 use quorate_protocol::types::WallTime;
@@ -74,7 +76,7 @@ fn step_label(step: Step, node: &str) -> String {
 }
 
 /// Logs a request that was slow, failed or was refused.
-pub(super) fn log(trace: &RequestTrace, class: RecordClass, suppressed: u64) {
+pub(super) fn log(trace: &RequestTrace, session: Option<&SessionOrigin>, class: RecordClass, suppressed: u64) {
     let millis = |time: Duration| (time.as_secs_f64() * 10_000.0).round() / 10.0;
     let text = |text: &'_ str| (!text.is_empty()).then(|| text.to_owned());
     let resource = |is_wanted: bool| if is_wanted { text(&trace.resource) } else { None };
@@ -89,6 +91,9 @@ pub(super) fn log(trace: &RequestTrace, class: RecordClass, suppressed: u64) {
                 table = resource(trace.api != "s3"),
                 bucket = resource(trace.api == "s3"),
                 principal = trace.principal,
+                parent = session.map(|session| &*session.parent),
+                session = session.map(|session| session.name.as_str()),
+                subject = session.and_then(|session| session.subject.as_ref()).map(ClaimText::as_str),
                 outcome = trace.outcome,
                 reason = text(&trace.reason),
                 elapsed_ms = millis(trace.elapsed),

@@ -284,4 +284,6 @@ pub struct SigningCredential {
     pub principal: Principal,
     /// The secret.
     pub secret: AccessSecret,
+    /// The time from which the credential is invalid, if there is one.
+    pub expires: Option<WallTime>,
 }

@@ -225,7 +225,8 @@ impl AccessPolicy {
         let (id, credential) = self.credentials.get_key_value(id)?;
         let credential = credential.as_ref().filter(|credential| credential.is_valid_at(now))?;
         let secret = secret(credential)?.clone();
-        Some(SigningCredential { id: id.clone(), principal: credential.principal.clone(), secret })
+        let principal = credential.principal.clone();
+        Some(SigningCredential { id: id.clone(), principal, secret, expires: credential.expires() })
     }
 
     /// Returns the credential if `principal` has exactly this key, and `None` if the key's ID is unused.
