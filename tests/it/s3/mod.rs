@@ -3,6 +3,7 @@
 mod bucket_config;
 mod default_settings;
 mod frozen_node;
+mod session_clients;
 mod transfers;
 mod versions;
 mod write_faults;
