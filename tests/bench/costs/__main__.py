@@ -13,7 +13,7 @@ from typing import Any
 from sites.namespaces import restart_in_namespaces
 
 from . import __doc__ as description
-from . import ratios, report
+from . import credentials, ratios, report
 from .coverage import check_coverage
 from .delay import Delay
 from .interfaces import INTERFACES
@@ -21,15 +21,19 @@ from .measure import Bench
 from .rows import Interface, Row
 from .stores import start_minio, start_quorate
 
-RATIOS = "ratios"
+# The parts that have no rows. Each measures its figures on a cluster of its own.
+FIGURES = {"ratios": ratios.measure, "credentials": credentials.measure}
 
 
 def parse_arguments() -> argparse.Namespace:
-    names = [*(interface.name for interface in INTERFACES), RATIOS]
+    names = [*(interface.name for interface in INTERFACES), *FIGURES]
     parser = argparse.ArgumentParser(prog="costs", description=description)
     parser.add_argument("program", help="the quorate executable")
     parser.add_argument(
-        "--interfaces", nargs="+", choices=names, help=f"`{RATIOS}` are those of backups, restores and streams"
+        "--interfaces",
+        nargs="+",
+        choices=names,
+        help="`ratios` are those of backups, restores and streams, and `credentials` those of sessions and folders",
     )
     parser.add_argument("--operations", nargs="+", metavar="TEXT", help="run the rows whose names contain a text")
     parser.add_argument("--repetitions", type=int, default=3, help="batches per row, size and store; default: 3")
@@ -44,7 +48,7 @@ def parse_arguments() -> argparse.Namespace:
     if not 0 <= arguments.delay_ms <= 1000:
         parser.error("--delay-ms must be from 0 to 1000")
     if not arguments.interfaces:
-        arguments.interfaces = [name for name in names if name != RATIOS or not arguments.operations]
+        arguments.interfaces = [name for name in names if name not in FIGURES or not arguments.operations]
     for part in arguments.operations or []:
         if not any(selected_rows(interface, arguments.interfaces, [part]) for interface in INTERFACES):
             parser.error(f'no row of the selected interfaces has "{part}" in its name')
@@ -103,9 +107,10 @@ def main() -> None:
     for interface in INTERFACES:
         if rows := selected_rows(interface, arguments.interfaces, arguments.operations):
             run.measure_interface(interface, rows)
-    if RATIOS in arguments.interfaces:
-        with start_quorate(arguments.program) as store:
-            ratios.measure(store)
+    for name, measure in FIGURES.items():
+        if name in arguments.interfaces:
+            with start_quorate(arguments.program) as store:
+                measure(store)
     print(f"\nFinished in {time.monotonic() - started:.0f} s.")
     report.print_worst_gaps(run.results)
     if run.failed:

@@ -8,6 +8,7 @@ import json
 import select
 from collections.abc import Iterable
 from typing import Any, NamedTuple
+from urllib.parse import urlencode
 from xml.etree import ElementTree
 
 from sites.sigv4 import Signer
@@ -93,9 +94,17 @@ class HttpClient(Client):
 class AwsClient(Client):
     def __init__(self, addresses: Iterable[str], credentials: dict[str, str], service: str) -> None:
         super().__init__(addresses)
-        self.signer = Signer(credentials["AWS_ACCESS_KEY_ID"], credentials["AWS_SECRET_ACCESS_KEY"], service)
+        self.service = service
+        self.use(credentials)
+
+    def use(self, credentials: dict[str, str]) -> None:
+        """Signs the following requests with other credentials."""
+        self.signer = Signer(credentials["AWS_ACCESS_KEY_ID"], credentials["AWS_SECRET_ACCESS_KEY"], self.service)
+        self.session_token = credentials.get("AWS_SESSION_TOKEN")
 
     def authenticate(self, method: str, target: str, headers: Headers, body: bytes) -> Headers:
+        if self.session_token:
+            headers = headers | {"x-amz-security-token": self.session_token}
         return self.signer.sign(method, target, headers, body)
 
 
@@ -117,6 +126,19 @@ class S3Client(AwsClient):
     def get_error(self, target: str, code: str) -> None:
         """Sends a read whose right answer is the error with this code."""
         expect(self.exchange("GET", target, b"", {}).texts("Code"), [code])
+
+
+class StsClient(AwsClient):
+    def call(self, operation: str, /, **parameters: str) -> Response:
+        body = urlencode({"Action": operation, "Version": "2011-06-15"} | parameters).encode()
+        return self.send("POST", "/", body, {"content-type": "application/x-www-form-urlencoded"})
+
+    def start_session(self, operation: str, /, **parameters: str) -> dict[str, str]:
+        """Returns the credentials of a new session as environment variables."""
+        response = self.call(operation, **parameters)
+        names = ("AccessKeyId", "SecretAccessKey", "SessionToken")
+        [key_id], [secret], [token] = (response.texts(f"{operation}Result/Credentials/{name}") for name in names)
+        return {"AWS_ACCESS_KEY_ID": key_id, "AWS_SECRET_ACCESS_KEY": secret, "AWS_SESSION_TOKEN": token}
 
 
 class DynamoDbClient(AwsClient):

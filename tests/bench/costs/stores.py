@@ -15,9 +15,10 @@ from sites.network import LIBC
 
 import quorate
 
-from .clients import DynamoDbClient, HttpClient, S3Client
+from .clients import DynamoDbClient, HttpClient, S3Client, StsClient
 
 HTTP_ADDRESSES = [f"{host}:7480" for host in HOSTS]
+S3_ADDRESSES = [f"{host}:7490" for host in HOSTS]
 DYNAMODB_ADDRESSES = [f"{host}:7491" for host in HOSTS]
 # A shard publishes its counters within 250 ms.
 METRICS_LAG_SECONDS = 0.27
@@ -29,6 +30,10 @@ ROUNDS_PER_COUNT = {
     'quorate_quorum_seconds_count{operation="page"}': 1.0,
     'quorate_replica_requests_total{operation="read"}': 1.0,
     'quorate_replica_requests_total{operation="merge"}': 0.5,
+}
+# The rows that are written per count of each metric.
+WRITES_PER_COUNT = {
+    name: min(rounds, 1.0) for name, rounds in ROUNDS_PER_COUNT.items() if re.search("accept|prepare|merge", name)
 }
 
 
@@ -64,12 +69,13 @@ class QuorateStore(Store):
         self.directory: Path = cluster.directory
         self.http = HttpClient(HTTP_ADDRESSES, credentials["QUORATE_TOKEN"])
         self.dynamodb = DynamoDbClient(DYNAMODB_ADDRESSES, credentials, "dynamodb")
+        self.sts = StsClient(S3_ADDRESSES, credentials, "sts")
         self.python = quorate.Client(f"http://{HTTP_ADDRESSES[0]}", token=credentials["QUORATE_TOKEN"])
         # The commands that use the DynamoDB API read these.
         os.environ.update({name: value for name, value in credentials.items() if name.startswith("AWS_")})
 
     def close(self) -> None:
-        for client in (self.s3, self.http, self.dynamodb, self.python):
+        for client in (self.s3, self.http, self.dynamodb, self.sts, self.python):
             client.close()
 
     def command(self, line: str) -> str:
@@ -82,14 +88,22 @@ class QuorateStore(Store):
         return output
 
     def count_rounds(self) -> float:
-        """Waits until the metrics are current, and returns the rounds that the nodes have run since their start."""
+        """Returns the rounds that the nodes have run since their start."""
+        return self.sum_metrics(ROUNDS_PER_COUNT)
+
+    def count_writes(self) -> float:
+        """Returns the rows that the nodes have written since their start, without their further copies."""
+        return self.sum_metrics(WRITES_PER_COUNT)
+
+    def sum_metrics(self, weights: dict[str, float]) -> float:
+        """Waits until the metrics are current, and returns their weighted sum over all nodes."""
         time.sleep(METRICS_LAG_SECONDS)
         # The client asks the nodes in turn.
         pages = "".join(self.http.send("GET", "/metrics").body.decode() for _ in HOSTS)
-        samples = re.findall(rf"(?m)^({'|'.join(map(re.escape, ROUNDS_PER_COUNT))}) (\S+)$", pages)
-        if Counter(name for name, _ in samples) != dict.fromkeys(ROUNDS_PER_COUNT, len(HOSTS)):
-            raise RuntimeError(f"cannot count rounds: each node must have the metrics {', '.join(ROUNDS_PER_COUNT)}")
-        return sum(ROUNDS_PER_COUNT[name] * float(value) for name, value in samples)
+        samples = re.findall(rf"(?m)^({'|'.join(map(re.escape, weights))}) (\S+)$", pages)
+        if Counter(name for name, _ in samples) != dict.fromkeys(weights, len(HOSTS)):
+            raise RuntimeError(f"each node must have the metrics {', '.join(weights)}")
+        return sum(weights[name] * float(value) for name, value in samples)
 
 
 class EncryptedQuorate(Quorate):
