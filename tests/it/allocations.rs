@@ -6,6 +6,7 @@
 use std::alloc::System;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::process::Command;
 use std::sync::mpsc;
 
 use quorate_bench::cluster::PortBlock;
@@ -22,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_64;
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// The highest count of each request. Each is about a tenth above the usual one, which the test prints.
-const LIMITS: [(&str, usize); 8] = [
+const LIMITS: [(&str, usize); 9] = [
     ("get", 50),
     ("put", 146),
     ("record update", 184),
@@ -31,13 +32,17 @@ const LIMITS: [(&str, usize); 8] = [
     ("UpdateItem", 204),
     ("Query", 400),
     ("S3 put", 340),
+    ("S3 get", 150),
 ];
+/// The highest count of an S3 request of a session with the largest policy, in percent of that of a permanent key.
+const SESSION_PERCENT_MAX: usize = 115;
 /// The highest number of bytes that a large S3 put allocates per hundred of its own. Each copy adds a hundred.
 const LARGE_PUT_PERCENT_MAX: usize = 750;
 const LARGE_PUT_BYTES: usize = 5 << 20;
 /// The number of keys per request. They have different first owners, so their requests are forwarded or not.
 const KEYS: usize = 12;
 const ROUNDS: usize = 15;
+const REGION: &str = "us-east-1";
 
 struct Client {
     cluster: DevCluster,
@@ -76,9 +81,43 @@ impl Client {
         encode(self.cluster.dynamodb, "POST /", &headers, &body)
     }
 
-    fn s3_put(&self, target: &str, body: &str) -> (SocketAddr, String) {
-        let headers = self.signer.sign_s3("localhost", "PUT", target);
-        encode(self.cluster.s3, &format!("PUT {target}"), &headers, body)
+    fn s3(&self, method: &str, target: &str, body: &str) -> (SocketAddr, String) {
+        let headers = self.signer.sign_s3("localhost", method, target);
+        encode(self.cluster.s3, &format!("{method} {target}"), &headers, body)
+    }
+
+    /// Returns a client with a session whose policy has 2 KB. Only its last resource matches the requests.
+    fn start_session(&self) -> Self {
+        let mut resources: Vec<String> =
+            (0..55).map(|number| format!("arn:aws:s3:::objects/folder{number:02}/*")).collect();
+        resources.push("arn:aws:s3:::objects/*".to_owned());
+        let statement = json!({"Effect": "Allow", "Action": ["s3:GetObject", "s3:PutObject"], "Resource": resources});
+        let policy = json!({"Version": "2012-10-17", "Statement": [statement]}).to_string();
+        assert!(policy.len() >= 2000, "the policy has only {} bytes", policy.len());
+        let script = "import boto3, json, sys; from botocore.config import Config; \
+                      sts = boto3.client('sts', config=Config(parameter_validation=False)); \
+                      print(json.dumps(sts.assume_role(Policy=sys.argv[1])['Credentials'], default=str))";
+        let output = Command::new("python-aws")
+            .args(["-c", script, policy.as_str()])
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap())
+            .env("AWS_ENDPOINT_URL_STS", format!("http://{}", self.cluster.s3))
+            .env("AWS_EC2_METADATA_DISABLED", "true")
+            .env("AWS_DEFAULT_REGION", REGION)
+            .env("AWS_ACCESS_KEY_ID", self.cluster.key.id())
+            .env("AWS_SECRET_ACCESS_KEY", self.cluster.key.secret().expose())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let credentials: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let field = |name: &str| credentials[name].as_str().unwrap().to_owned();
+        let key = AccessKey {
+            id: field("AccessKeyId"),
+            secret: field("SecretAccessKey"),
+            session_token: Some(field("SessionToken")),
+            region: REGION.to_owned(),
+        };
+        Self { cluster: self.cluster.clone(), signer: Signer::new(key) }
     }
 
     /// Returns a request for one of ten items of `key`, each with ten attributes of 100 bytes. A write stores `round`.
@@ -110,7 +149,8 @@ impl Client {
                 let values = values(&primary["pk"]);
                 self.dynamodb(name, json!({"KeyConditionExpression": "pk = :v", "ExpressionAttributeValues": values}))
             }
-            _ => self.s3_put(&format!("/objects/{key}"), &text.repeat(10)),
+            "S3 get" => self.s3("GET", &format!("/objects/{key}"), ""),
+            _ => self.s3("PUT", &format!("/objects/{key}"), &text.repeat(10)),
         }
     }
 
@@ -138,7 +178,7 @@ impl Client {
         let word = |number: usize| format!("{:016x}", xxh3_64(&number.to_le_bytes()));
         let body = (0..LARGE_PUT_BYTES / 16).map(word).collect::<Vec<_>>().concat();
         let percent = |round| {
-            let request = self.s3_put(&format!("/objects/large{round}"), &body);
+            let request = self.s3("PUT", &format!("/objects/large{round}"), &body);
             let before = ALLOCATOR.stats().bytes_allocated;
             Self::count(&[request]);
             (ALLOCATOR.stats().bytes_allocated - before) * 100 / LARGE_PUT_BYTES
@@ -172,7 +212,7 @@ fn main_requests_stay_within_their_allocations() {
     let cluster: DevCluster = started.recv().unwrap();
     let id = cluster.key.id().to_owned();
     let secret = cluster.key.secret().expose().to_owned();
-    let signer = Signer::new(AccessKey { id, secret, session_token: None, region: "us-east-1".to_owned() });
+    let signer = Signer::new(AccessKey { id, secret, session_token: None, region: REGION.to_owned() });
     let client = Client { cluster, signer };
     let table = json!({
         "BillingMode": "PAY_PER_REQUEST",
@@ -181,15 +221,23 @@ fn main_requests_stay_within_their_allocations() {
             [{"AttributeName": "pk", "AttributeType": "S"}, {"AttributeName": "sk", "AttributeType": "N"}],
     });
     Client::count(&[client.dynamodb("CreateTable", table)]);
-    Client::count(&[client.s3_put("/objects", "")]);
+    Client::count(&[client.s3("PUT", "/objects", "")]);
     client.median("put");
     client.median("PutItem");
 
     let counts = LIMITS.map(|(name, limit)| (name, client.median(name), limit));
+    let session = client.start_session();
+    let session_counts =
+        ["S3 put", "S3 get"].map(|name| (name, session.median(name), client.median(name) * SESSION_PERCENT_MAX / 100));
     let percent = client.large_put_percent();
     kill_process(getpid(), Signal::TERM).unwrap();
     nodes.join().unwrap();
     println!("request, allocations, limit: {counts:?}; a large put allocates {percent}% of its size");
+    println!("with a session: {session_counts:?}");
     assert!(percent <= LARGE_PUT_PERCENT_MAX, "a large put is copied more often than before: {percent}%");
     assert!(counts.iter().all(|(_, count, limit)| count <= limit), "a request allocates more than before: {counts:?}");
+    assert!(
+        session_counts.iter().all(|(_, count, limit)| count <= limit),
+        "a session costs too much: {session_counts:?}"
+    );
 }
