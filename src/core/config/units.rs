@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 
 /// The binary size units, largest first. Decimal units such as `MB` are rejected because they are ambiguous.
-const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
+const UNITS: [(&str, u64); 5] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 /// The longest duration, about 1,000 years. Adding it to any clock cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(1_000 * 366 * 86_400);
@@ -49,10 +49,10 @@ pub struct ByteSize(u64);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ByteSizeError {
     /// The size has no integer part or has an unknown unit.
-    #[error("invalid size; expected an integer with an optional unit (B, KiB, MiB or GiB), such as \"4 MiB\"")]
+    #[error("invalid size; expected an integer with an optional unit (B, KiB, MiB, GiB or TiB), such as \"4 MiB\"")]
     InvalidFormat,
     /// The size is negative or does not fit in 64 bits.
-    #[error("size must be between 0 and 17179869183 GiB")]
+    #[error("size must be between 0 and 16777215 TiB")]
     OutOfRange,
 }
 

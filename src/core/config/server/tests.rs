@@ -341,7 +341,7 @@ fn type_errors_quote_the_value() {
     assert_field_rejected(
         "feed",
         "bytes_max = \"4 MB\"",
-        "invalid size; expected an integer with an optional unit (B, KiB, MiB or GiB), such as \"4 MiB\"",
+        "invalid size; expected an integer with an optional unit (B, KiB, MiB, GiB or TiB), such as \"4 MiB\"",
     );
 }
 
@@ -356,12 +356,12 @@ fn out_of_range_errors_give_the_valid_range() {
     assert_field_rejected(
         "feed",
         "bytes_max = 1000",
-        "must be between 1 MiB and 1024 GiB, or 0 to turn the change feed off",
+        "must be between 1 MiB and 1 TiB, or 0 to turn the change feed off",
     );
     assert_field_rejected("storage", "read_threads = 0", "must be between 1 and 64");
-    assert_field_rejected("storage", "block_cache = \"1 MiB\"", "must be between 8 MiB and 1024 GiB");
-    assert_field_rejected("storage", "item_cache = 0", "must be between 1 MiB and 1024 GiB");
-    assert_field_rejected("storage", "write_buffers = 1", "must be between 16 MiB and 1024 GiB");
+    assert_field_rejected("storage", "block_cache = \"1 MiB\"", "must be between 8 MiB and 1 TiB");
+    assert_field_rejected("storage", "item_cache = 0", "must be between 1 MiB and 1 TiB");
+    assert_field_rejected("storage", "write_buffers = 1", "must be between 16 MiB and 1 TiB");
 }
 
 #[test]

@@ -132,7 +132,7 @@ fn environment_errors_name_the_variable() {
         (
             "QUORATE_STORAGE_BLOCK_CACHE",
             "1 MiB",
-            "environment: QUORATE_STORAGE_BLOCK_CACHE = \"1 MiB\": must be between 8 MiB and 1024 GiB",
+            "environment: QUORATE_STORAGE_BLOCK_CACHE = \"1 MiB\": must be between 8 MiB and 1 TiB",
         ),
         (
             "QUORATE_HTTP_EXPOSE",
