@@ -72,28 +72,27 @@ def check_nothing_is_stored(parent, owner):
     """Background jobs write a few rows at any time, so the sessions must outnumber those."""
     sessions = 100
 
-    def writes_after(route, requests):
-        """Returns the number of writes, once the metrics show the requests."""
-        wait_for(route, lambda: cluster.metric("quorate_http_requests_total", f'"{route}"') >= requests)
+    def writes():
         return cluster.metric("quorate_quorum_seconds_count", '"put"')
+
+    def write_ten_rows(first):
+        """Returns the number of writes since `first`, once it shows these. The shards report it with a delay."""
+        for number in range(10):
+            owner.put_object_tagging(**OBJECT, Tagging={"TagSet": [{"Key": "number", "Value": str(number)}]})
+        wait_for("the metric counts rows", lambda: writes() - first >= 10)
+        return writes() - first
 
     def stored():
         wait_for("the audit entries are stored", lambda: cluster.metric("quorate_audit_entries_queued") == 0)
         return [cluster.run(f"{command} --json") for command in ("access list", "access key list", "audit")]
 
-    # These writes show that the metric counts rows.
-    first = writes_after("s3 PutObjectTagging", 0)
-    for number in range(10):
-        owner.put_object_tagging(**OBJECT, Tagging={"TagSet": [{"Key": "number", "Value": str(number)}]})
-    second = writes_after("s3 PutObjectTagging", 10)
-    assert second - first >= 10, (first, second)
-
+    write_ten_rows(writes())
     before = stored()
-    first = writes_after("sts AssumeRole", 0)
+    first = writes()
     for number in range(sessions):
         cluster.assume(parent, "etl", RAW, node=number % 3)
-    second = writes_after("sts AssumeRole", sessions)
-    assert second - first < sessions / 2, f"{second - first} writes for {sessions} sessions"
+    written = write_ten_rows(first) - 10
+    assert written < sessions / 2, f"{written} writes for {sessions} sessions"
     assert stored() == before
 
 
