@@ -4,6 +4,7 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_model::objects::{ListOptions, ListedVersion, ObjectInfo, ObjectLabels, ObjectListing};
+use quorate_protocol::access::Resource;
 
 use crate::checksum::Checksum;
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
@@ -202,11 +203,19 @@ pub(super) async fn versions(request: &S3Request) -> S3Result<Response> {
     Ok(xml.respond())
 }
 
-/// Reads a page of the current objects. Only a caller with a grant may learn the names of deleted ones.
+/// Returns whether the caller may learn every name with the prefix, even if it is in a group or was deleted. Public
+/// access and session policies can demand a delimiter.
+fn may_see_all_names(request: &S3Request) -> bool {
+    let prefix = request.query.get("prefix").unwrap_or_default();
+    let listing = Resource::Listing { bucket: request.bucket().as_str(), prefix, delimiter: "" };
+    request.caller.may_read(listing, request.operation.actions.iter().copied().collect())
+}
+
+/// Reads a page of the current objects.
 async fn read_page(request: &S3Request, size: PageSize, marker: Option<&str>) -> S3Result<ObjectListing> {
     let options = list_options(request, size, marker)?;
     let page = request.objects().list(request.bucket(), &options).await.map_err(to_s3_error)?;
-    if !request.caller.has_public_access() {
+    if may_see_all_names(request) {
         return Ok(page);
     }
     page.without_deleted_name().ok_or_else(|| {
@@ -223,7 +232,11 @@ fn list_options(request: &S3Request, size: PageSize, marker: Option<&str>) -> S3
         None => marker.unwrap_or_default().to_owned(),
     };
     let text = |name| request.query.get(name).unwrap_or_default().to_owned();
-    Ok(ListOptions { prefix: text("prefix"), delimiter: text("delimiter"), after, limit: size.limit })
+    let mut options = ListOptions { prefix: text("prefix"), delimiter: text("delimiter"), after, limit: size.limit };
+    if !may_see_all_names(request) {
+        options.start_between_groups();
+    }
+    Ok(options)
 }
 
 fn decode_token(token: &str) -> Option<String> {

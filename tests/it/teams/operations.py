@@ -134,9 +134,44 @@ def check_edges(cluster, owner_key):
         refused(DENIED, s3.get_object, **BUCKET, Key="raw-private/secret")
 
 
+def check_marker_in_a_hidden_folder(cluster, owner_key):
+    """Whether `secret/` follows a marker in it would tell a session the folder's last key, byte by byte."""
+    only_top = {"Condition": {"StringEquals": {"s3:prefix": "", "s3:delimiter": "/"}}}
+    document = policy(statement("Allow", "s3:ListBucket*", "hidden", **only_top))
+    s3 = cluster.client("s3", cluster.assume(owner_key, "owner", document))
+    cluster.client("s3", owner_key).put_object(Bucket="hidden", Key="secret/m")
+    assert names(s3.list_objects(Bucket="hidden", Delimiter="/")) == ["secret/"]
+    for operation, marker in ("list_objects", "Marker"), ("list_object_versions", "KeyMarker"):
+        for guess in "az":
+            arguments = {"Bucket": "hidden", "Delimiter": "/", marker: f"secret/{guess}[quorate:continue]"}
+            assert names(getattr(s3, operation)(**arguments)) == [], arguments
+
+
+def check_upload_of_a_similar_long_key(cluster, owner_key):
+    """The records of uploads have only the start of a long key in their address."""
+    s3 = cluster.client("s3", owner_key)
+    key = "k" * 1015
+    upload = {"Bucket": "hidden", "UploadId": s3.create_multipart_upload(Bucket="hidden", Key=key + ".key")["UploadId"]}
+    for call in s3.list_parts, s3.abort_multipart_upload:
+        refused("NoSuchUpload", call, **upload, Key=key + ".csv")
+    refused("NoSuchUpload", s3.upload_part, **upload, Key=key + ".csv", PartNumber=1)
+    s3.abort_multipart_upload(**upload, Key=key + ".key")
+
+
+def check_usage_in_quota_errors(cluster, owner_key):
+    """Only a sender who may list the whole bucket learns its size."""
+    cluster.run("quota set bucket:hidden 1KiB")
+    for key, has_figures in (owner_key, True), (cluster.add_key("writer", "write bucket:hidden/in/*"), False):
+        response = cluster.send("s3", key, "PUT", "/hidden/in/large", b"x" * 2048)
+        assert b"QuotaExceeded" in response.data and (b"KiB" in response.data) == has_figures, response.data
+
+
 with Cluster(network=170) as cluster:
     cluster.create()
     owner = cluster.add_key("owner", "admin bucket:* dynamodb:*")
     problems = S3Table(cluster, owner).run() + dynamodb_access.run(cluster, owner)
     assert not problems, "\n" + "\n".join(problems)
     check_edges(cluster, owner)
+    cluster.client("s3", owner).create_bucket(Bucket="hidden")
+    for check in check_marker_in_a_hidden_folder, check_upload_of_a_similar_long_key, check_usage_in_quota_errors:
+        check(cluster, owner)

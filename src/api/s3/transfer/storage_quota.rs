@@ -10,11 +10,13 @@ use std::time::Duration;
 use axum::response::Response;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
+use quorate_frontend::access::S3Action;
 use quorate_frontend::{NodeItemStore, StorageMeter, StorageReservation};
 use quorate_model::objects::{
     BUCKET_BYTES_MIN, ConditionalDelete, Deletion, EarlierAttempt, ObjectCondition, ObjectError, ObjectLabels,
     ObjectName, ObjectPath, ObjectStore, VersionId, manifest_bytes,
 };
+use quorate_protocol::access::Resource;
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error, to_s3_error};
@@ -25,14 +27,14 @@ use crate::request::{BodyStream, S3Request};
 const RETRIES_MAX: u32 = 10;
 
 /// The space for the bytes of one request. It must live until they are committed.
-pub(crate) struct UploadSpace(Option<Arc<StorageReservation>>);
+pub(crate) struct UploadSpace(Option<(Arc<StorageReservation>, UsageVisibility)>);
 
 impl UploadSpace {
     /// Reserves `size` bytes in the request's bucket.
     pub(crate) async fn reserve(request: &S3Request, size: u64) -> S3Result<Self> {
         let Some(meter) = request.bucket_meter() else { return Ok(Self(None)) };
         match wait_for_space(meter, size).await {
-            Ok(reservation) => Ok(Self(Some(Arc::new(reservation)))),
+            Ok(reservation) => Ok(Self(Some((Arc::new(reservation), UsageVisibility::of(request))))),
             Err(failure) => Err(Box::pin(refuse_upload(request, failure)).await),
         }
     }
@@ -44,12 +46,12 @@ impl UploadSpace {
 
     /// Returns a body that reserves any further bytes as they arrive, because a form or a chunked body has no size.
     pub(crate) fn wrap(&self, body: BodyStream) -> BodyStream {
-        let Some(reservation) = self.0.clone() else { return body };
+        let Some((reservation, visibility)) = self.0.clone() else { return body };
         let mut received = 0;
         Box::pin(body.map(move |bytes| {
             let bytes = bytes?;
             received += bytes.len() as u64;
-            reservation.grow_to(received).map_err(|failure| io::Error::other(quota_error(failure)))?;
+            reservation.grow_to(received).map_err(|failure| io::Error::other(visibility.error(failure)))?;
             Ok(bytes)
         }))
     }
@@ -77,13 +79,15 @@ pub(crate) fn declared_size(request: &S3Request) -> u64 {
 
 /// Returns the error of an upload that does not fit. A retry may have lost its space to its own first attempt.
 async fn refuse_upload(request: &S3Request, failure: Failure) -> S3Error {
-    if failure.code.is_retryable() || !matches!(request.operation.name, "PutObject" | "CopyObject") {
-        return quota_error(failure);
+    let is_retryable = failure.code.is_retryable();
+    let refusal = storage_error(request, failure);
+    if is_retryable || !matches!(request.operation.name, "PutObject" | "CopyObject") {
+        return refusal;
     }
     match request.objects().cancel(request.path()).await {
-        Ok(EarlierAttempt::None) => quota_error(failure),
+        Ok(EarlierAttempt::None) => refusal,
         Ok(EarlierAttempt::Stored(_) | EarlierAttempt::Replaced) => {
-            s3_error!(InternalError, "an earlier attempt of this request has stored the object; {}", failure.message)
+            s3_error!(InternalError, "an earlier attempt of this request has stored the object; {}", refusal.message)
         }
         Err(error) => to_s3_error(error),
     }
@@ -130,7 +134,7 @@ pub(crate) async fn admit_write(request: &S3Request, body_bytes: Option<u64>) ->
     match request.operation.name {
         "DeleteObject" | "DeleteObjects" | "DeleteBucket" | "AbortMultipartUpload" => Ok(None),
         "CreateBucket" if meter.is_shared() => Box::pin(reserve_bucket(request, meter, body_bytes)).await,
-        _ => meter.require_room(0).map(|()| None).map_err(quota_error),
+        _ => meter.require_room(0).map(|()| None).map_err(|failure| storage_error(request, failure)),
     }
 }
 
@@ -148,14 +152,14 @@ async fn reserve_bucket(
     };
     // A request with a body needs the space anyway. Its client could delay the body, and delete the bucket meanwhile.
     if exists && body_bytes == Some(0) {
-        return meter.require_room(0).map(|()| None).map_err(quota_error);
+        return meter.require_room(0).map(|()| None).map_err(|failure| storage_error(request, failure));
     }
     match wait_for_space(meter, BUCKET_BYTES_MIN).await {
         Ok(reservation) => Ok(Some(reservation)),
         Err(_) if exists => Err(to_s3_error(ObjectError::BucketExists(request.bucket().clone()))),
         Err(mut failure) => {
             failure.message.insert_str(0, "cannot create the bucket, which takes space even while it is empty: ");
-            Err(quota_error(failure))
+            Err(storage_error(request, failure))
         }
     }
 }
@@ -174,7 +178,7 @@ pub(crate) async fn admit_delete(
     {
         return Ok(());
     }
-    meter.require_room(0).map_err(quota_error)
+    meter.require_room(0).map_err(|failure| storage_error(request, failure))
 }
 
 /// Like [`admit_delete`], for a batch of versions of one object. A retry may find the first ones deleted.
@@ -184,7 +188,7 @@ pub(crate) async fn admit_batch(request: &S3Request, name: &ObjectName, deletes:
     if request.objects().would_delete_any(path, deletes).await.map_err(to_s3_error)? {
         return Ok(());
     }
-    meter.require_room(0).map_err(quota_error)
+    meter.require_room(0).map_err(|failure| storage_error(request, failure))
 }
 
 /// Adds a delete marker to a bucket with a quota. One that hides an object needs no space, because there is at most one
@@ -201,16 +205,46 @@ pub(crate) async fn add_marker(
         admit_delete(request, name, None, condition).await?;
     }
     match space {
-        Err(refusal) if *condition == ObjectCondition::Absent => Err(quota_error(refusal)),
+        Err(refusal) if *condition == ObjectCondition::Absent => Err(storage_error(request, refusal)),
         Err(refusal) if *condition == ObjectCondition::None => {
             match objects.delete(ObjectPath::new(request.bucket(), name), &ObjectCondition::Present).await {
-                Err(ObjectError::NoSuchObject(..) | ObjectError::ConditionFailed(_)) => Err(quota_error(refusal)),
+                Err(ObjectError::NoSuchObject(..) | ObjectError::ConditionFailed(_)) => {
+                    Err(storage_error(request, refusal))
+                }
                 deleted => deleted.map_err(to_s3_error),
             }
         }
         // Every other condition requires an object.
         _ => objects.delete(ObjectPath::new(request.bucket(), name), condition).await.map_err(to_s3_error),
     }
+}
+
+/// The permission of a request's sender to see the usage and the quota of its bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum UsageVisibility {
+    Visible,
+    /// The sender cannot list the whole bucket.
+    Hidden,
+}
+
+impl UsageVisibility {
+    fn of(request: &S3Request) -> Self {
+        let bucket = Resource::Bucket(request.bucket().as_str());
+        if request.caller.may_read(bucket, S3Action::ListBucket.into()) { Self::Visible } else { Self::Hidden }
+    }
+
+    fn error(self, mut failure: Failure) -> S3Error {
+        if self == Self::Hidden {
+            let remedy = "delete data, retry later, or ask an administrator, who can see it in `quorate quota list`";
+            failure.message = format!("the write does not fit the storage quota of the bucket; {remedy}");
+        }
+        quota_error(failure)
+    }
+}
+
+/// Converts the refusal by the storage quota of the request's bucket.
+fn storage_error(request: &S3Request, failure: Failure) -> S3Error {
+    UsageVisibility::of(request).error(failure)
 }
 
 /// Converts the refusal by a quota. `QuotaExceeded` with status 403 is the code of Ceph, which SDKs do not retry.

@@ -65,6 +65,19 @@ pub struct ListOptions {
     pub limit: usize,
 }
 
+impl ListOptions {
+    /// Makes a marker within a group omit that group. A client that may see only the groups could otherwise search for
+    /// the names in one. Its pages must use [`ObjectListing::without_deleted_name`].
+    pub fn start_between_groups(&mut self) {
+        let rest = self.after.strip_prefix(&self.prefix).unwrap_or_default();
+        if !self.delimiter.is_empty()
+            && let Some(at) = rest.find(&self.delimiter)
+        {
+            self.after.truncate(self.prefix.len() + at + self.delimiter.len());
+        }
+    }
+}
+
 /// One page of results from listing the objects in a bucket, with the position at which to continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectListing<T = ObjectInfo> {

@@ -118,7 +118,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns a multipart upload that is in progress, or fails with [`ObjectError::NoSuchUpload`].
     pub async fn find_upload(&self, path: ObjectPath<'_>, id: u128) -> Result<Upload, StoreError<I>> {
         let found = self.read(upload_address(path, id)).await?;
-        Upload::of(&found)?.filter(|upload| upload.multipart.is_some()).ok_or(ObjectError::NoSuchUpload)
+        Upload::of(&found)?.filter(|upload| upload.is_multipart_of(path)).ok_or(ObjectError::NoSuchUpload)
     }
 
     /// Stores one part of a multipart upload. `etag` is called after all bytes have been read, like `digest` in
@@ -357,7 +357,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     pub async fn abort(&self, path: ObjectPath<'_>, upload: u128) -> Result<(), StoreError<I>> {
         let address = upload_address(path, upload);
         let found = self.read(address.clone()).await?;
-        let upload = Upload::of(&found)?.filter(|upload| upload.multipart.is_some());
+        let upload = Upload::of(&found)?.filter(|upload| upload.is_multipart_of(path));
         let upload = upload.ok_or(ObjectError::NoSuchUpload)?;
         self.abandon(path.bucket, &upload, address, &found).await?;
         // The upload is aborted even if the fence fails. Object GC repeats it.

@@ -190,6 +190,11 @@ pub(super) fn parse_part_key(sort: &[u8]) -> Option<(u16, u128)> {
 }
 
 impl Upload {
+    /// Returns whether this is a multipart upload to `path`. Long names with the same start share their addresses.
+    pub(super) fn is_multipart_of(&self, path: ObjectPath<'_>) -> bool {
+        self.multipart.is_some() && self.name == path.name.as_str()
+    }
+
     /// Returns whether this is the record of a [shared upload](super::shared_uploads).
     pub(super) const fn is_shared(&self) -> bool {
         self.name.is_empty()

@@ -49,6 +49,28 @@ impl RestorePlan<'_> {
         Ok(())
     }
 
+    /// Makes the unconfigured buckets demand TLS if their planned configurations do. This precedes the objects, so that
+    /// none is served without TLS, even if the restore is interrupted.
+    pub(super) async fn restore_tls_statements(&self) -> Result<()> {
+        let objects = self.cluster.client.objects();
+        for (collection, target) in &self.targets {
+            let (Collection::Bucket(bucket), Some(new)) = (collection, &target.new_config) else { continue };
+            if !new.requires_tls() {
+                continue;
+            }
+            let edit = |config: &mut BucketConfig| {
+                if config.is_default() {
+                    *config = new.deactivated();
+                }
+            };
+            match self.cluster.retry(async || Ok(objects.configure_bucket(bucket, edit).await?)).await {
+                Err(BackupError::Object(ObjectError::NoSuchBucket(_))) if !self.options.existing.replaces() => {}
+                configured => configured?,
+            }
+        }
+        Ok(())
+    }
+
     /// Writes the planned configurations. This follows the objects, so that a policy does not publish replaced ones.
     pub(super) async fn restore_bucket_configs(&self) -> Result<()> {
         let objects = self.cluster.client.objects();

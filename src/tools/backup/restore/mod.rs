@@ -195,6 +195,7 @@ impl RestorePlan<'_> {
         for (collection, target) in &self.targets {
             self.cluster.retry(async || self.prepare(collection, target).await).await?;
         }
+        self.restore_tls_statements().await?;
         self.begin_dynamodb().await?;
         self.restore_entries(RestorePass::Current).await?;
         self.finish_dynamodb().await?;

@@ -21,11 +21,11 @@ use super::super::request::parse_timeout;
 use super::admin::AdminArgs;
 use super::members::{ALL_MEMBERS_REMEDY, Members};
 
-/// Rotate the key that authenticates context tokens.
+/// Rotate the key that authenticates context tokens and sessions.
 ///
-/// Clients are not affected, because tokens from the previous key remain valid until the next rotation. If a key has
-/// leaked, for example with a disk or backup, rotate twice. All members must be reachable. The command is safe to
-/// repeat: it completes an interrupted rotation and then performs a new one.
+/// One rotation affects no client, because the tokens and sessions from the previous key remain valid until the next
+/// one. If a key has leaked, for example with a disk, rotate twice. All members must be reachable. After an
+/// interruption, the command completes that rotation and then performs a new one, which ends the older sessions.
 #[derive(Debug, Args)]
 pub(crate) struct RotateTokensArgs {
     /// Control address of any member, such as 10.0.0.1:7400.
