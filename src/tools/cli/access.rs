@@ -28,7 +28,7 @@ pub(super) mod quota;
 pub(super) mod session;
 mod web_identity;
 
-/// Manage grants, tokens, S3 access keys, web identities and revocations.
+/// Manage grants, tokens, access keys and web identities.
 ///
 /// A principal is the name of a client certificate, token or key. It can use only the tables, buckets and DynamoDB
 /// tables that it has been granted. These commands require an administrator certificate.

@@ -22,6 +22,8 @@ use crate::connection::Connector;
 use crate::exit_code::CommandOutcome;
 use crate::output;
 
+/// The end of the label of every kind of private key in PEM format.
+const PRIVATE_KEY_LABEL: &str = "PRIVATE KEY";
 /// The maximum size of a key set or of CA certificates. Both take room in the access policy.
 const FILE_BYTES_MAX: usize = KeySet::BYTES_MAX;
 
@@ -154,7 +156,7 @@ fn read_key_set(path: &Path) -> anyhow::Result<String> {
 fn read_authorities(path: &Path) -> anyhow::Result<String> {
     let text = read_text(path).context("cannot read --jwks-ca")?;
     // Every administrator and every backup would get the key.
-    ensure!(!text.contains("PRIVATE KEY"), "--jwks-ca contains a private key; use a file with only certificates");
+    ensure!(!text.contains(PRIVATE_KEY_LABEL), "--jwks-ca contains a private key; use a file with only certificates");
     Ok(text.trim().lines().flat_map(|line| [line.trim(), "\n"]).collect())
 }
 

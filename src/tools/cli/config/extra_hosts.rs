@@ -13,7 +13,7 @@ use quorate_pki::{AuthorityError, pem, text};
 use crate::cert::hosts_for_node;
 use crate::exit_code::UsageError;
 
-/// The file beside the certificates that lists the values of `--host` of all runs, one per line.
+/// The file next to the certificates that lists the values of `--host` of all runs, one per line.
 const FILE: &str = "hosts.txt";
 /// The maximum number of values. Every handshake carries the certificate, which stays below 10 KiB even if all names
 /// have the greatest length.

@@ -1,5 +1,8 @@
 //! Tests of anonymous requests and of public ACLs, under each kind of configuration.
 
+use quorate_frontend::fake_node::{SECRET, TOKEN};
+use quorate_protocol::access::{AccessPolicy, AccessSecret, Principal};
+use quorate_protocol::types::WallTime;
 use std::sync::Arc;
 
 use axum::http::{Method, Request, Response};
@@ -209,7 +212,11 @@ async fn publish(s3: &Arc<S3Shared>, key: &str) -> Vec<Response<String>> {
 
 #[tokio::test]
 async fn public_read_is_accepted_only_for_a_key_that_is_public() {
-    let (_, s3) = open();
+    let (node, s3) = open();
+    let shop: Principal = "shop".parse().unwrap();
+    node.change_policy(AccessPolicy::full_access(&shop));
+    let secret = AccessSecret::new(SECRET.to_owned());
+    node.change_policy(AccessPolicy::new_access_key(shop, TOKEN.to_owned(), secret, WallTime::default()));
     site(&s3, &[objects("in/*")]).await;
     let expect = async |key: &str, status: u16, text: &str| {
         for response in publish(&s3, key).await {
