@@ -673,7 +673,7 @@ fn issuer_keeps_its_trust_rules_until_it_is_revoked() {
     assert_eq!(run("issuer list --json", 0).json()["jwks"]["keys"][0]["kid"], "second");
     let rule = run("trust list --json", 0).json();
     assert!(rule["id"] == first["id"] && rule["subject"] == "repo:acme/*" && rule.get("secret").is_none(), "{rule}");
-    for line in ["key list", "token list", "trust list web"] {
+    for line in ["key list", "token list etl", "trust list web"] {
         run(line, 0).expect_stderr(&["found no entries"]);
     }
 

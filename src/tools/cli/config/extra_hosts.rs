@@ -1,4 +1,4 @@
-//! The names and addresses at which HTTPS clients reach the nodes besides their own, such as those of a load balancer.
+//! The further names and addresses at which HTTPS clients reach the nodes, such as those of a load balancer.
 
 use std::collections::BTreeSet;
 use std::fs;
