@@ -26,7 +26,9 @@ fn client_behind_a_port_mapping() {
     network.cut(&[ProxyPeer::Clients(0)], &[0, 1, 2, 3].map(ProxyPeer::Node));
 
     let runtime = runtime();
-    let options = ClientOptions::new(mappings.iter().map(|mapping| mapping.advertised), cluster.credentials("app"));
+    let mut options = ClientOptions::new(mappings.iter().map(|mapping| mapping.advertised), cluster.credentials("app"));
+    // A request passes two proxies and up to three nodes, each of which other tests can pause.
+    options.timeouts.request *= 5;
     let client = runtime.block_on(Client::connect(options)).unwrap();
     let write_and_read = |round| {
         for key in (0..40).map(|key| format!("k{key}")) {
