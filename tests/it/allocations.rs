@@ -32,7 +32,7 @@ const LIMITS: [(&str, usize); 9] = [
     ("UpdateItem", 204),
     ("Query", 400),
     ("S3 put", 340),
-    ("S3 get", 150),
+    ("S3 get", 108),
 ];
 /// The highest count of an S3 request of a session with the largest policy, in percent of that of a permanent key.
 const SESSION_PERCENT_MAX: usize = 115;
