@@ -1,5 +1,5 @@
-# `make help` lists the main targets. `src/docs/internals/testing.md` describes the test tiers, the suites and the
-# builds.
+# `make help` lists the main targets. `src/docs/internals/testing.md` describes the test tiers and the suites, and
+# `src/docs/internals/builds.md` the builds.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -94,7 +94,7 @@ soak: ## long tests; SUITE=system, s3, dynamodb, mixed, unattended, upgrade or m
 	  make deps deps-system deps-go
 	  $(TEST) $(SHARED) --test sim -- --ignored $(call filtered,soak)
 	  cargo test $(RELEASE) --test it --quiet -- $(FILTER)
-	  $(call nextest,$(RELEASE) --no-tests warn,\(system\|soak\)) ;;
+	  $(call nextest,$(RELEASE) --no-tests warn,\(system\|long\|soak\)) ;;
 	s3 | dynamodb)
 	  .ci/deps $$suite
 	  clients=$$(.ci/deps $$suite-path)
@@ -246,12 +246,15 @@ advisories: deps-deny
 	  exit 1
 	}
 
+# `.ci/run` schedules the tests with the mark `long` separately.
+SYSTEM_MARKS := \(system\|long\)
+
 process-system: deps-system
 	@if ! command -v minio >/dev/null; then
 	  echo '*** process-system: SKIPPED the backup to MinIO: put minio or micromamba on the PATH'
 	  except=' and not test(::minio_)'
 	fi
-	$(call nextest,$(SHARED),system)
+	$(call nextest,$(SHARED),$(SYSTEM_MARKS))
 
 FUZZ_TARGETS ?= $(notdir $(wildcard tests/fuzz/corpus/*))
 FUZZ_SECONDS ?= 300

@@ -419,7 +419,7 @@ fn every_ignored_test_belongs_to_one_tier() {
     for (path, text) in &sources {
         let tiers = match path {
             _ if path.starts_with("tests/it/") => {
-                "system soak soak-s3 soak-dynamodb soak-mixed soak-unattended soak-upgrade bench-moves cross"
+                "system long soak soak-s3 soak-dynamodb soak-mixed soak-unattended soak-upgrade bench-moves cross"
             }
             _ if path.starts_with("tests/sim/tests/") => "check soak",
             _ => "check",

@@ -135,7 +135,7 @@ fn file_names_are_never_reused() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn kill_at_every_upload_leaves_the_last_backup_good() {
     let (source, store, target) = (Site::start(1, 1), Site::small(), Site::small());
     let write = |seed| {

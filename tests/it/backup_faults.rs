@@ -124,7 +124,7 @@ impl Scenario {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn create_survives_a_fault_of_each_call() {
     let mut scenario = Scenario::new();
     let contents = scenario.source.contents();
@@ -138,7 +138,7 @@ fn create_survives_a_fault_of_each_call() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn verify_survives_a_fault_of_each_call() {
     Scenario::new().fail_each_call("verify --read-data", |scenario, log| {
         assert_eq!(log.matches("all data is intact").count(), 3, "{log}");
@@ -148,7 +148,7 @@ fn verify_survives_a_fault_of_each_call() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn prune_survives_a_fault_of_each_call() {
     let mut scenario = Scenario::new();
     assert_eq!(scenario.run(PRUNE, |_| None).0, Some(0));
@@ -164,7 +164,7 @@ fn prune_survives_a_fault_of_each_call() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn restore_survives_a_fault_of_each_call() {
     let mut scenario = Scenario::new();
     scenario.assert_restorable(&scenario.backups.clone());
@@ -181,7 +181,7 @@ fn restore_survives_a_fault_of_each_call() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn listed_file_that_is_never_found_fails_verify_and_costs_no_kept_backup() {
     let mut scenario = Scenario::new();
     for (name, _) in scenario.files() {

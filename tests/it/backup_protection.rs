@@ -370,7 +370,7 @@ fn recovery_neither_changes_the_key_nor_turns_encryption_off() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn tables_beyond_the_list_in_the_manifest_are_restored() {
     const TABLES: u64 = 66_000;
     let source = Site::small();

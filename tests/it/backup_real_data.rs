@@ -67,7 +67,7 @@ async fn write_forever(client: Client, acked: Arc<AtomicU64>) {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn backup_during_a_crash_and_a_rebalance_restores_into_three_nodes() {
     let (mut source, store, runtime) = (Site::start(5, 32), Site::small(), runtime());
     let repository = store.host_repository("site");

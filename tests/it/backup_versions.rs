@@ -163,7 +163,7 @@ fn versions_are_uploaded_once_and_restored_with_their_ids_times_and_tags() {
 
 /// The object has more versions than a backup compares at a time, and their index has several files.
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn long_history_is_backed_up_incrementally_and_survives_a_lost_index() {
     let site = Site::small();
     let repository = Repository::local();

@@ -240,7 +240,7 @@ fn cluster_converges_after_crash_pause_and_full_restart() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn network_partition_keeps_both_sides_available_and_converges() {
     run_faults(&[Fault::Cut(SHORT_FAULT), Fault::Cut(PARTITION_DURATION)]);
 }

@@ -201,7 +201,7 @@ fn fill(cluster: &TestCluster, round: usize) -> usize {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn full_cluster_stores_as_much_again_after_each_table_drop() {
     let [Some(first), Some(second), Some(third)] = NAMES.map(|_| SmallDisk::mount()) else { return };
     let disks = [&first, &second, &third];

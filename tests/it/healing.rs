@@ -129,7 +129,7 @@ async fn write_and_read(client: &Client, table: &str, key: &str) {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn replication_factor_changes_under_load_without_a_failed_request() {
     let Some(disk) = mount() else { return };
     let mut site = five_nodes(&disk);

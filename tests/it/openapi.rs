@@ -12,7 +12,7 @@ const EXAMPLES: &str = "8";
 const SEED: &str = "1";
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn http_api_conforms_to_its_openapi_description() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let url = format!("http://{}", cluster.http(0).address);

@@ -210,7 +210,7 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn documented_installation_and_cluster_changes_work_verbatim() {
     let install_guide = page("src/docs/operate/install.md");
     let runbook = page("src/docs/operate/runbook.md");

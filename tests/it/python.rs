@@ -51,7 +51,7 @@ fn synchronous_client_passes_its_tests() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn asyncio_client_passes_its_tests() {
     run_cases("-m 'not soak' -k asyncio");
 }

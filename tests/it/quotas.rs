@@ -137,7 +137,7 @@ fn empty_objects_and_values_that_look_like_locks_cannot_evade_a_quota() {
 
 /// Each attack has its own table or bucket, and would store more than the bound without adding to the usage.
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn overhead_stays_within_its_bound_and_data_can_still_be_deleted() {
     const QUOTA: usize = 128 * KIB;
     const BOUND: usize = 2 * QUOTA + KIB * KIB;

@@ -133,7 +133,7 @@ fn table_bytes(directory: &Path) -> u64 {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn cluster_grows_and_shrinks_under_load_despite_crashes() {
     grow_and_shrink(ITEMS / 4);
 }

@@ -112,7 +112,7 @@ fn chain_length(site: &Site, table: &str) -> u64 {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn backups_after_each_fault_show_one_instant_of_the_transfers() {
     back_up_during_faults([0, 1, 10, 11, 13, 14, 17, 18, 25, 26, 35, 36, 37, 38]);
 }
@@ -240,7 +240,7 @@ fn wait_for_no_pins(site: &Site) {
 
 /// The chunks are deleted at once, as the garbage collector would delete them during a long backup.
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn backup_has_what_is_deleted_or_moved_away_after_its_instant() {
     let (source, clients) = six_nodes();
     let store = Site::small();
@@ -279,7 +279,7 @@ fn backup_has_what_is_deleted_or_moved_away_after_its_instant() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn backup_takes_new_snapshots_while_all_nodes_restart_and_another_backup_runs() {
     let (mut source, clients) = six_nodes();
     let store = Site::small();

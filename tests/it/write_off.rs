@@ -209,7 +209,7 @@ impl CheckedCluster {
 /// The nodes return with hints and values that have been deleted and purged, with an empty disk, and with a put in
 /// flight whose value has been deleted and purged.
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn six_nodes_heal_three_deaths_and_no_deleted_value_returns_with_the_nodes() {
     // The file system of the host may be too full for healing.
     let Some(disk) = SmallDisk::mount_with("size=2g") else { return };

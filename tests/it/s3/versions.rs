@@ -127,7 +127,7 @@ pub(super) fn wait_until_nothing_remains(s3: &mut S3Cluster, bucket: &str, later
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn acknowledged_versions_survive_crashes_and_gc_and_leave_nothing_once_deleted() {
     const SCRIPT: &str = "version_writers.py";
     const BUCKET: &str = "history";

@@ -315,7 +315,7 @@ fn backup(cluster: &ProxiedCluster, repository: &Repository, line: &str) {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
     let mut cluster = ProxiedCluster::prepare();
     cluster.enable_dynamodb();

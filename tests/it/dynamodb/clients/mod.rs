@@ -36,7 +36,7 @@ pub(super) fn run_in_new_cluster(line: &str) {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long"]
 fn moto_tests_that_were_verified_at_aws_pass_or_are_refused() {
     run_in_new_cluster("python-moto \"$TESTS/clients/moto_suite.py\"");
 }
